@@ -5,11 +5,20 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport ElementDot
-from everwrite.types.json.json_format cimport JSON_ARRAY, JSON_OBJECT, json_is_trace
+from everwrite.types.json.json_format cimport JSON_ARRAY, json_is_trace
 from everwrite.types.json.json_view cimport JsonNode, JsonView
 from everwrite.util.coding cimport Slice, slice_of
 
+from heapq import heappop, heappush
+
+from everwrite.errors import TooLargeError
+
 __all__ = ["ResumableView"]
+
+# The most that one step reads, unless a single scalar is larger.
+cdef enum:
+    STEP_CHILDREN = 256
+    STEP_BYTES = 256 << 10
 
 
 cdef bint _was_added_since(JsonNode item, const ElementDot* write) noexcept:
@@ -26,8 +35,8 @@ cdef bint _was_added_since(JsonNode item, const ElementDot* write) noexcept:
 cdef class ResumableView(JsonView):
     """Reads the document that it is attached to. Its budget lasts until `renew`, through any number of attachments.
 
-    With `hides_survivors` it omits what may be left of a replaced or deleted value after a concurrent edit: containers
-    that have only traces, and the items that the last writer of their array has not put there.
+    With `hides_survivors`, `member` and `pages` omit what may be left of a replaced or deleted value after a concurrent
+    edit: containers that have only traces, and the items that the last writer of their array has not put there.
     """
 
     cdef public bint hides_survivors
@@ -48,6 +57,10 @@ cdef class ResumableView(JsonView):
         self.steps_left, self.steps_spare, self.bytes_left = self.first_steps, self.first_spare, self.first_bytes
         self.runs_met = None
 
+    def limit(self, int64_t steps, int64_t size):
+        """Take a budget of so many visits and bytes, until `renew`."""
+        self.steps_left, self.steps_spare, self.bytes_left = steps, 0, size
+
     cdef const ElementDot* write_of(self, JsonNode container) except? NULL:
         """The write that a container shows; NULL if it has only traces. It is valid until the next read."""
         self.load_writes(container.name)
@@ -61,34 +74,58 @@ cdef class ResumableView(JsonView):
         child = JsonView.member(self, node, key)
         return None if self.hides_survivors and child is not None and self.is_remnant(child) else child
 
-    def children(self, JsonNode node not None):
-        cdef list children = JsonView.children(self, node)
+    def small_value(self, JsonNode node not None):
+        """As `value`, but None for a container that is too large for one step."""
+        self.reload()
+        return self.within_step(node, 0, None) if node.container else self.read(node)
+
+    def pages(self, JsonNode node not None):
+        """As `children`, in lists that take one step each and may be empty. The view may be detached between them."""
+        cdef list page, members = []
+        cdef JsonNode child, first = None
+        cdef Py_ssize_t count = STEP_CHILDREN
+        cdef bint is_last = not node.container
+        while not is_last:
+            self.reload()
+            page = self.load_children(node, 1, False, first) if count == 1 else self.within_step(node, count, first)
+            if page is None:
+                count = max(count // 4, 1)
+                yield []
+                continue
+            if not (is_last := len(page) < count):
+                child = page[len(page) - 1]
+                first, count = node.below(child.step + b"\0"), min(2 * count, <Py_ssize_t>STEP_CHILDREN)
+            if self.hides_survivors:
+                page = self.without_survivors(node, page)
+            if node.container == JSON_ARRAY:
+                yield page
+                continue
+            # Members are stored by name, and listed in the order in which they were added.
+            for child in page:
+                heappush(members, (child.order, child.step, child))
+            if not is_last:
+                yield []
+        while members:
+            yield [heappop(members)[2] for _ in range(min(len(members), <Py_ssize_t>STEP_CHILDREN))]
+
+    cdef object within_step(self, JsonNode node, Py_ssize_t count, JsonNode first):
+        """Up to `count` children from `first`, or with 0 the value. None, at no charge, beyond `STEP_BYTES`."""
+        cdef int64_t steps = self.steps_left + self.steps_spare, size = self.bytes_left
+        cdef int64_t reserve = max(size - <int64_t>STEP_BYTES, 0)
+        self.bytes_left -= reserve
+        try:
+            return self.load_children(node, count, False, first) if count else self.read(node)
+        except TooLargeError:
+            if self.steps_left < 0 or not reserve:
+                raise
+            self.steps_left, self.bytes_left = steps - self.steps_spare, size - reserve
+            return None
+        finally:
+            self.bytes_left += reserve
+
+    cdef list without_survivors(self, JsonNode node, list children):
         cdef const ElementDot* write
-        if not self.hides_survivors:
-            return children
         if node.container == JSON_ARRAY:
             write = self.write_of(node)
             children = [each for each in children if write != NULL and _was_added_since(each, write)]
         return [each for each in children if not self.is_remnant(each)]
-
-    def value(self, JsonNode node not None):
-        if not (self.hides_survivors and node.container):
-            return JsonView.value(self, node)
-        if node.container == JSON_OBJECT:
-            return {each.key: self.value(each) for each in self.children(node)}
-        return [self.value(each) for each in self.children(node)]
-
-    def length(self, JsonNode node not None):
-        return len(self.children(node)) if self.hides_survivors else JsonView.length(self, node)
-
-    def item(self, JsonNode node not None, int64_t index):
-        if not self.hides_survivors or node.container != JSON_ARRAY:
-            return JsonView.item(self, node, index)
-        cdef list items = self.children(node)
-        index += len(items) if index < 0 else 0
-        return items[index] if 0 <= index < len(items) else None
-
-    def items(self, JsonNode node not None, int64_t start, Py_ssize_t count):
-        if not self.hides_survivors:
-            return JsonView.items(self, node, start, count)
-        return self.children(node)[start:][:count]

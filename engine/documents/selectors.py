@@ -145,22 +145,6 @@ class Query(NamedTuple):
             nodes = found
         return nodes
 
-    def walk(self, document: JsonView) -> Iterator[JsonNode | None]:
-        """As `find` from the root, but one at a time, and with None after each other node that it has visited."""
-        stack = [] if (root := document.root) is None else [(root, 0)]
-        while stack:
-            node, at = stack.pop()
-            if at == len(self.segments):
-                yield node
-                continue
-            selectors, descends = self.segments[at]
-            if descends:
-                stack += [(child, at) for child in reversed(document.children(node)) if child.text is None]
-            document.spend(len(selectors))
-            for selector in reversed(selectors):
-                stack += [(child, at + 1) for child in reversed(selector.select(document, node))]
-            yield None
-
     def values(self, document: JsonView, current: JsonNode) -> list[Any]:
         """The values of the matches."""
         return [document.value(node) for node in self.find(document, current)]
@@ -213,7 +197,10 @@ class Comparison(NamedTuple):
     right: Query | Literal
 
     def holds(self, document: JsonView, node: JsonNode) -> bool:
-        lefts, rights = self.left.values(document, node), self.right.values(document, node)
+        return self.holds_for(document, self.left.values(document, node), self.right.values(document, node))
+
+    def holds_for(self, document: JsonView, lefts: list[Any], rights: list[Any]) -> bool:
+        """Whether it is true for these values of its sides."""
         document.spend(1 + len(lefts) * len(rights))
         if len(lefts) > 1 and len(rights) > 1:  # otherwise reading them has cost as much
             document.spend(len(lefts) * len(dump_json(rights)) // _COMPARED_BYTES)

@@ -30,7 +30,7 @@ from everwrite.server.search.indexing.fields import (
 from everwrite.server.search.schema.definitions import Definition
 from everwrite.server.search.steps import WAIT, Records, Steps
 
-__all__ = ["NO_STAMP", "Index", "Stamp", "Subset", "Values"]
+__all__ = ["INDEXED_BYTES_MAX", "NO_STAMP", "TOO_LARGE", "Index", "Stamp", "Subset", "Values"]
 
 # The raw value of each field of the schema, or None; or why the document could not be read.
 Values = Sequence[Raw | None] | str
@@ -40,6 +40,7 @@ Stamp = tuple[int, int, bool]
 Subset = tuple[Hashable, Callable[[bytes], bool]]
 NO_STAMP: Final[Stamp] = 0, 0, False
 INDEXED_BYTES_MAX: Final = 4 << 20
+TOO_LARGE: Final = f"the indexed values exceed {INDEXED_BYTES_MAX >> 20} MiB"
 # Estimates, beside the content: of an empty index, of each of its fields, and of a document.
 _INDEX_BYTES: Final = 8 << 10
 _FIELD_BYTES: Final = 3 << 10
@@ -145,8 +146,7 @@ class Index:
                 doc = self._allocate(key)
             self._digests[doc] = digest
             self.indexed_bytes += size
-            too_large = size > INDEXED_BYTES_MAX
-            self._fill(doc, f"the indexed values exceed {INDEXED_BYTES_MAX >> 20} MiB" if too_large else values)
+            self._fill(doc, TOO_LARGE if size > INDEXED_BYTES_MAX else values)
         self.versions[doc], expiry_ms, is_of_field = stamp
         (self._with_field_ttls.add if is_of_field else self._with_field_ttls.discard)(doc)
         self._expiries[doc] = expiry_ms or math.inf

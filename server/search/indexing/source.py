@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
 
 from everwrite.bindings.json_access import Documents
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix, reserved_range_end
 from everwrite.documents.resumable_view import ResumableView
+from everwrite.documents.walks import values_at
 from everwrite.errors import JsonError, TooLargeError
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import format_float
 from everwrite.server.search.indexing.documents import json_text, key_page, load_hashes, read_hash, stamp_of
-from everwrite.server.search.indexing.index import NO_STAMP, Stamp, Values
+from everwrite.server.search.indexing.index import INDEXED_BYTES_MAX, NO_STAMP, TOO_LARGE, Stamp, Values
 from everwrite.server.search.schema.definitions import DEFINITION_BYTES_MAX, Definition, json_path
-from everwrite.server.search.steps import Steps
+from everwrite.server.search.steps import Allowance, Steps
 from everwrite.server.search.values import size_of
 from everwrite.types.json.json_text import dump_json
 
@@ -31,6 +34,14 @@ _JSON_BYTES_MAX: Final = 64 << 20
 # The cost of evaluating a path.
 _PATH_BYTES: Final = 256
 _PATHS_SECONDS_PER_STEP: Final = 0.005
+# The visits and bytes within which a query evaluates a document's paths in one step.
+_ONE_STEP_BUDGET: Final = 5000, 1 << 20
+# How often a query begins to read a large document in steps, if that changes meanwhile.
+_LOAD_ATTEMPTS: Final = 3
+
+T = TypeVar("T")
+_Fields = dict[bytes, Any]
+_Pause = Callable[[], Steps[None]]
 
 
 class Projection:
@@ -62,6 +73,7 @@ class Projection:
             if sum(map(len, self.identifiers)) > DEFINITION_BYTES_MAX:
                 raise CommandError(f"ERR the JSON paths of a query may have {DEFINITION_BYTES_MAX} bytes")
             self.paths = [json_path(each) for each in self.identifiers]
+        self.is_static = all(each.is_static for each in self.paths)
 
 
 def _json_scalar(value: object) -> bytes | None:
@@ -73,23 +85,37 @@ def _json_scalar(value: object) -> bytes | None:
 
 
 class _LoadedBytes:
-    """Limits the values that are loaded from one document."""
+    """Limits the values that are loaded from one document, and charges them to the `allowance` of a query."""
 
-    size = 0
+    def __init__(self, allowance: Allowance | None = None) -> None:
+        self._allowance, self.size, self._text_size = allowance, 0, 0
 
     def counted(self, value: object) -> object:
-        self.size += size_of(value)
+        self.size += (size := size_of(value))
+        if self._allowance is not None:
+            self._allowance.add(size)
         if self.size > _JSON_BYTES_MAX:
             raise TooLargeError("the values at the paths of a document are too large to load")
         return value
 
+    def count_indexed(self, value: object) -> None:
+        """Also raises once `Index.put` must reject the values. Small documents are spared the encoding."""
+        self.counted(value)
+        if self.size > _JSON_BYTES_PER_STEP:
+            self._text_size += len(msgspec.json.encode(value))
+            if self._text_size > INDEXED_BYTES_MAX:
+                raise TooLargeError(TOO_LARGE)
 
-def _matches(view: ResumableView, path: Path, memory: _LoadedBytes) -> Steps[list[Any]]:
+
+def _matches(view: ResumableView, path: Path, count: Callable[[object], object]) -> Steps[list[Any]]:
     view.renew()
+    return values_at(view, path.query, count)
+
+
+def _all_matches(view: ResumableView, paths: Sequence[Path], loaded: _LoadedBytes) -> Steps[list[list[Any]]]:
     found = []
-    for node in path.query.find(view) if path.is_static else path.query.walk(view):
-        if node is not None:
-            found.append(memory.counted(view.value(node)))
+    for path in paths:
+        found.append((yield from _matches(view, path, loaded.counted)))
         yield None
     return found
 
@@ -155,7 +181,7 @@ class Source:
             stamp = stamp_of(self.store, stored, self.definition.json) or NO_STAMP
             return str(error), stamp if first in (None, stamp) else (0, *stamp[1:])
 
-    def _advance(self, stored: bytes, view: ResumableView, steps: Steps[Values]) -> Values | None:
+    def _advance(self, stored: bytes, view: ResumableView, steps: Steps[T]) -> T | None:
         """Run some steps under the store's lock. Returns their result, or None if they have not ended."""
         with Documents(self.store) as documents:
             view.attach(documents.open(stored))
@@ -164,8 +190,8 @@ class Source:
                 while not next(steps) and time.monotonic() < until:
                     pass
             except StopIteration as end:
-                values: Values = end.value
-                return values
+                result: T = end.value
+                return result
             finally:
                 view.detach()
         return None
@@ -174,50 +200,91 @@ class Source:
         values: list[list[Any] | None] = []
         memory = _LoadedBytes()
         for field, path in zip(self.definition.fields.values(), self._schema.paths, strict=True):
-            matches = yield from _matches(view, path, memory)
+            # The first reading of a vector may not be the one that is indexed.
+            count = memory.counted if field.type == "VECTOR" else memory.count_indexed
+            matches = yield from _matches(view, path, count)
             if field.type == "VECTOR" and not _has_length(matches, field.dimensions):
                 # An edit of a number survives a concurrent replacement of its array, as a further item.
                 view.hides_survivors = True
-                if _has_length(written := (yield from _matches(view, path, memory)), field.dimensions):
+                if _has_length(written := (yield from _matches(view, path, count)), field.dimensions):
                     matches = written
                 view.hides_survivors = False
             values.append(matches or None)
         return values
 
-    def load(self, keys: list[bytes], projection: Projection) -> list[dict[bytes, Any] | None]:
-        """The fields of the first results, as many as suit one step. None stands for a document that is gone."""
+    def load(
+        self, keys: list[bytes], projection: Projection, memory: Allowance, pause: _Pause
+    ) -> Steps[list[_Fields | None]]:
+        """The fields of the first results, at least one. None stands for a document that is gone.
+
+        They are as of the last step. Only a large JSON document takes several, with a `pause` between them, and then
+        it is the only result.
+        """
         if not (projection.names or projection.whole):
             return [{} for _ in keys]
         stored_key, database = self.key_map.stored, self.database
         if not self.definition.json:
             stored = [stored_key(database, key) for key in keys]
             return load_hashes(self.store, stored, projection.identifiers, projection.names, projection.whole)
-        rows, size = [], 0
-        # Other paths may visit a whole document, however little they select.
-        for key in keys if all(each.is_static for each in projection.paths) else keys[:1]:
-            exists = stamp_of(self.store, name := stored_key(database, key), True) is not None
-            rows.append(self._load_json(name, projection) if exists else None)
-            if (size := size + size_of(rows[-1]) + _PATH_BYTES * len(projection.paths)) >= _JSON_BYTES_PER_STEP:
+        rows: list[_Fields | None] = []
+        paths, size = projection.paths, 0
+        # Other paths may take a whole step, however little they select.
+        for key in keys if projection.is_static else keys[:1]:
+            if stamp_of(self.store, name := stored_key(database, key), True) is None:
+                rows.append(None)
+            elif (matches := self._match_if_small(name, paths) if paths else []) is not None:
+                rows.append(self._row_of(name, projection, matches))
+            else:
+                return rows or [(yield from self._load_large(name, projection, memory, pause))]
+            if (size := size + size_of(rows[-1]) + _PATH_BYTES * len(paths)) >= _JSON_BYTES_PER_STEP:
                 break
         return rows
 
-    def _load_json(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
-        fields: dict[bytes, Any] = {}
-        if projection.names:
-            for name, matches in zip(projection.names, self._match(stored, projection.paths), strict=True):
-                if not matches:
-                    continue
-                if name in projection.operands:
-                    fields[name] = float(first) if isinstance(first := matches[0], int | float) else _json_scalar(first)
-                else:
-                    fields[name] = dump_json(matches) if projection.as_arrays else _json_scalar(matches[0])
+    def _load_large(
+        self, stored: bytes, projection: Projection, memory: Allowance, pause: _Pause
+    ) -> Steps[_Fields | None]:
+        stamp = stamp_of(self.store, stored, True)
+        for _ in range(_LOAD_ATTEMPTS):
+            first, view, loaded = stamp, ResumableView(), _LoadedBytes(memory)
+            steps = _all_matches(view, projection.paths, loaded)
+            while stamp == first and (matches := self._advance(stored, view, steps)) is None:
+                yield from pause()
+                stamp = stamp_of(self.store, stored, True)
+            memory.add(-loaded.size)
+            if stamp is None:
+                return None
+            if stamp == first:
+                assert matches is not None
+                return self._row_of(stored, projection, matches)
+        # A stall is better than a result that is missing, or mixes two versions.
+        with Documents(self.store) as documents:
+            document, count = documents.open(stored), _LoadedBytes().counted
+            matches = [[count(document.value(node)) for node in each.query.find(document)] for each in projection.paths]
+        return self._row_of(stored, projection, matches)
+
+    def _match_if_small(self, stored: bytes, paths: Sequence[Path]) -> list[list[Any]] | None:
+        """The values at each path; None if that takes more than a step."""
+        with Documents(self.store) as documents:
+            (view := ResumableView()).attach(documents.open(stored))
+            view.limit(*_ONE_STEP_BUDGET)
+            try:
+                return [[view.value(node) for node in path.query.find(view)] for path in paths]
+            except TooLargeError:
+                return None
+            finally:
+                view.detach()
+
+    def _row_of(self, stored: bytes, projection: Projection, found: list[list[Any]]) -> _Fields | None:
+        fields: _Fields = {}
+        for name, matches in zip(projection.names, found, strict=True) if found else ():
+            if not matches:
+                continue
+            if name in projection.operands:
+                fields[name] = float(first) if isinstance(first := matches[0], int | float) else _json_scalar(first)
+            else:
+                fields[name] = dump_json(matches) if projection.as_arrays else _json_scalar(matches[0])
         if projection.whole:
             if (text := json_text(self.store, stored)) is None:
                 return None
             fields[b"$"] = b"[%s]" % text if projection.as_arrays else text
         return fields
-
-    def _match(self, stored: bytes, paths: Sequence[Path]) -> list[list[Any]]:
-        with Documents(self.store) as documents:
-            document, memory = documents.open(stored), _LoadedBytes()
-            return [[memory.counted(document.value(node)) for node in path.query.find(document)] for path in paths]

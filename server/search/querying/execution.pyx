@@ -83,7 +83,9 @@ cdef class Execution:
         cdef Py_ssize_t at, taken, tried = 0
         options, knn, wanted = self._options, self._plan.query.knn, count - skipped
         while len(hits) < wanted or knn is not None:  # even KNN 0 checks its vector
+            used = self._memory.used
             best = yield from (self._best(docs, count) if knn is None else self._matcher.nearest(knn, docs, count))
+            ranking_bytes = self._memory.used - used
             ranks = {doc: rank for doc, rank in best[min(skipped, len(best)) :]}
             if knn is not None or options.sort_by or options.aggregates:
                 scores = yield from self._scores(ranks)
@@ -101,6 +103,7 @@ cdef class Execution:
                     hits.append(Hit(keys[doc], scores[doc], 0.0 if knn is None else ranks[doc], sort_key, rows[doc]))
             if len(best) < count or len(hits) == wanted:
                 break
+            self._memory.add(-ranking_bytes)
             docs, count, skipped = docs - BitMap([doc for doc, _ in best]), min(4 * (tried - len(hits)), RESULTS_MAX), 0
         if hits and (options.highlight or options.summary):
             yield from self._rewrite_texts(hits)
@@ -240,21 +243,27 @@ cdef class Execution:
         projection = Projection(index.definition, [(name, name)], whole=False)
         while len(values) < len(docs):
             keys = [index.keys[doc] for doc in docs[len(values) :]]
-            values += [(row or {}).get(name) for row in self._indexer.source.load(keys, projection)]
+            rows = yield from self._indexer.source.load(keys, projection, self._memory, self._pause)
+            values += [(row or {}).get(name) for row in rows]
             yield None
         return values
 
     # -- loading
 
-    def _load(self, list docs, dict scores):
-        """Load the first of `docs`. Returns the fields of those that still match, and how many it has tried."""
+    def _pause(self):
+        """End a step. When the next one begins, the indexer knows of every key that has changed."""
         yield None
         while self._indexes.read_changes():
             yield None
-        indexer, index, plan = self._indexer, self._index, self._plan
-        if self._entry.indexer is not indexer:
+        if self._entry.indexer is not self._indexer:
             raise CommandError(self._entry.error or "LOADING the index is being built again; try again")
-        cdef list keys = index.keys, loaded = indexer.source.load([keys[doc] for doc in docs], plan.projection)
+
+    def _load(self, list docs, dict scores):
+        """Load the first of `docs`. Returns the fields of those that still match, and how many it has tried."""
+        yield from self._pause()
+        indexer, index, plan = self._indexer, self._index, self._plan
+        cdef list keys = index.keys, loaded
+        loaded = yield from indexer.source.load([keys[doc] for doc in docs], plan.projection, self._memory, self._pause)
         cdef dict rows = {docs[at]: loaded[at] for at in range(len(loaded)) if loaded[at] is not None}
         if indexer.queued or indexer.is_scanning or not index.is_current(self._live):
             suspects = [doc for doc in rows if indexer.may_differ(keys[doc]) or doc not in index.live]

@@ -5,13 +5,16 @@ import json
 import numpy as np
 import pytest
 
-from everwrite.bindings.json_access import Documents, write_text
-from everwrite.documents.paths import compile_path
+from everwrite.bindings import access
+from everwrite.bindings.json_access import write_text
 from everwrite.server.commands.handlers.index_catalog import index_records
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing import source, vectors
+from everwrite.server.search.querying.execution import Execution
+from everwrite.server.search.querying.plans import plan_of
+from everwrite.server.search.steps import Allowance
 from tests.server.search.test_indexing import fill
-from tests.support.search import Searcher, keys_in
+from tests.support.search import Searcher, encoded, finish, keys_in
 
 
 @pytest.mark.slow
@@ -100,14 +103,25 @@ def test_one_path_is_suspended_between_the_nodes_of_a_document(searcher, monkeyp
     assert searcher.keys("@a:{t0} @a:{t49}") == ["k"]
 
 
-@pytest.mark.parametrize(
-    "path", ["$..a", "$..*", "$..[0,'a']", "$.*.*", "$..a..a", "$..[?(@.a)].a", "$.b[::-1]", "$.x.*"]
-)
-def test_a_suspended_path_has_the_same_matches(searcher, path):
-    write_text(searcher.store, b"k", b'{"a":{"a":[1,{"a":2}]},"b":[{"a":3},[4,{"a":{"a":5}}],6],"c":7}')
-    with Documents(searcher.store) as documents:
-        document, query = documents.open(b"k"), compile_path(path).query
-        assert [each.name for each in query.walk(document) if each] == [each.name for each in query.find(document)]
+@pytest.mark.parametrize("query", ["*", "*=>[KNN 100 @v $q]"])
+def test_a_query_is_not_charged_for_its_earlier_rankings(searcher, query):
+    searcher.create("SCHEMA g TAG v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2")
+    for number in range(200):
+        searcher.hset(f"{number:03}", g="x", v=np.float32(number).tobytes())
+    assert len(searcher.keys()) == 200
+    words = encoded(["FT.SEARCH", "i", query, "LIMIT", 0, 100, "DIALECT", 2, "PARAMS", 2, "q", bytes(4)])
+    options, entry = searcher.shard.options_of(words), searcher.indexes.find(0, b"i")
+
+    def charged(deleted):
+        plan, memory = plan_of(options, entry.definition, {}), Allowance()
+        steps = Execution(searcher.indexes, entry, options, plan, memory).run(None, 0)
+        for key in deleted:
+            access.delete(searcher.store, key)
+        assert len(finish(steps).hits) == 100
+        return memory.used
+
+    with_one_round = charged([])
+    assert charged([b"000"]) < with_one_round
 
 
 def test_a_write_concerns_only_the_indexes_of_its_key(searcher):
