@@ -45,6 +45,7 @@ cdef enum:
 cdef void* _spare_pages[SPARE_PAGES]
 cdef int _spare_count = 0
 cdef bint _keeps_spares = False
+cdef bint _wants_spares = False        # a signal alone is lost if the thread is not waiting yet
 
 
 cdef void* _map_huge_page() noexcept nogil:
@@ -62,13 +63,14 @@ cdef void* _map_huge_page() noexcept nogil:
 
 
 cdef void* huge_page_new() noexcept nogil:
-    global _spare_count
+    global _spare_count, _wants_spares
     cdef void* page = NULL
     if _keeps_spares:
         ew_lock_spares()
         if _spare_count:
             _spare_count -= 1
             page = _spare_pages[_spare_count]
+        _wants_spares = True
         ew_unlock_spares()
         ew_tell_spare_taken()
     return page if page != NULL else _map_huge_page()
@@ -96,12 +98,14 @@ cdef void free_to_system(void* memory, size_t size) noexcept nogil:
 
 cdef void _supply_pages() noexcept nogil:
     """Refill the spare pages whenever one is wanted. A node that never wants one holds none."""
-    global _spare_count
+    global _spare_count, _wants_spares
     cdef uint8_t* page
     cdef size_t i
     ew_lock_spares()
     while True:
-        ew_await_spare_taken()
+        while not _wants_spares:
+            ew_await_spare_taken()
+        _wants_spares = False
         while _spare_count < SPARE_PAGES:
             ew_unlock_spares()
             page = <uint8_t*>_map_huge_page()

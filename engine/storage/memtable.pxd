@@ -7,8 +7,8 @@ needs it, so that a load of new keys never pays for an order that nobody reads.
 Thread safety: find, put, remove, seek and next are serialised by the caller. A table that
 takes no more writes may be searched and iterated by several threads at once (the making of
 its order has a mutex of its own).
-Invariants: an entry never moves, and its key stays readable while its table lives, even once it is withdrawn; a removed
-key stays as a marker, because it must hide older values in the tables below.
+Invariants: an entry never moves; once sorted, its key stays readable while its table lives, even if withdrawn; a
+removed key stays as a marker, because it must hide older values in the tables below.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t

@@ -503,7 +503,7 @@ cdef int _put_new(Memtable* t, uint64_t key_hash, Slice key, Slice value, Slice 
     cdef Entry* e
     cdef int status = Status.OK
     external.data = NULL
-    # An entry in the index is there for good, so whatever can fail comes first.
+    # Whatever can fail comes before the entry is in the index.
     if t.undo != NULL and undo_reserve(t.undo) < 0:
         return Status.ERR_MEMORY
     if size > INLINE_LIMIT and _external_make(t, value, tail, &external) < 0:
@@ -674,6 +674,8 @@ cdef void _unindex(Memtable* t, const Entry* e) noexcept nogil:
 
 
 cdef void memtable_withdraw(Memtable* t, Entry* e) noexcept nogil:
+    cdef size_t size = (sizeof(Entry) + (e.key_flags & KEY_SIZE_MASK) + e.inline_capacity + 7) & ~<size_t>7
+    cdef bint is_unsorted = t.pending_count != 0 and t.pending[t.pending_count - 1] == e
     if e.key_flags & ENTRY_EXTERNAL:
         _external_free(t, e)
     t.removed -= entry_removed(e)
@@ -685,3 +687,7 @@ cdef void memtable_withdraw(Memtable* t, Entry* e) noexcept nogil:
     e.value_size = 0
     e.key_flags &= ~<uint32_t>ENTRY_REMOVED
     _changed(t, e)
+    # No cursor and no separator has seen it. A command that is repeated would otherwise take its space each time.
+    if is_unsorted and <uint8_t*>e + size == t.at:
+        t.at -= size
+        t.memory -= size

@@ -10,7 +10,9 @@ from everwrite.errors import EverwriteError, WrongTypeError
 from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
+from tests.support.kinds import SAMPLES
 from tests.support.sampling import seeds
+from tests.support.stores import open_store
 
 
 def commit(batch):
@@ -79,3 +81,48 @@ def test_undone_groups_leave_no_trace(seed):
                 store.compact()
         assert list(store.set(b"members")) == [b"x"]
         assert (store.key_count(), store.digest_leaves()) == (len(model) + 1, rebuild(store))
+
+
+def fail(batch):
+    batch.put(b"text", b"x")
+    batch.set(b"text").add(b"x")
+    with pytest.raises(WrongTypeError):
+        commit(batch)
+
+
+@pytest.mark.parametrize("compacts", [False, True])
+@pytest.mark.parametrize("kind", SAMPLES)
+def test_every_type_goes_on_as_if_an_undone_group_had_not_been(kind, compacts):
+    sample = SAMPLES[kind]
+    with open_store(1) as store, open_store(1) as twin:
+        for number in 1, 2:
+            for each in store, twin:
+                sample.write(each, b"k", number)
+            if compacts:
+                store.compact()
+            digest, before, batch = store.digest_leaves(), sample.read(store, b"k"), store.batch()
+            if kind == "bloom":
+                batch.bloom(b"k").add(*(b"undone %d" % item for item in range(500)))
+            batch.expire(b"k", 100)
+            batch.delete(b"k")
+            batch.set(b"k").add(*(b"%d" % member for member in range(200)))
+            fail(batch)
+            assert (store.digest_leaves(), store.key_count()) == (digest, 1)
+            assert sample.read(store, b"k") == before
+            if kind != "stream":  # its IDs come from the clock
+                assert before == sample.read(twin, b"k")
+        store.compact()
+        assert rebuild(store) == digest
+        assert store.verify().ok
+
+
+def test_a_group_that_is_undone_again_and_again_takes_no_memory():
+    with open_store(1) as store:
+        sizes = []
+        for _ in range(50):
+            batch = store.batch()
+            batch.put_many((b"%d" % number, b"v" * 50) for number in range(20))
+            fail(batch)
+            sizes.append(store.statistics()["memtable_bytes"])
+        assert sizes[-1] == sizes[0]
+        assert store.key_count() == 0

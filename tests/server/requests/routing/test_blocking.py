@@ -80,6 +80,14 @@ def test_the_timeout_of_a_blocked_client_makes_the_frontend_readable(region: Wir
     assert region.replies(peer, 1) == [None]
 
 
+@pytest.mark.parametrize("seconds", [0.0001, 0.001, 0.0015, 0.033])
+def test_no_timeout_ends_early(region: Wired, seconds: float) -> None:
+    for node in region.leader, region.follower:
+        peer, began = region.connect(node), time.monotonic()
+        assert region.run(peer, f"blpop q q {seconds}") == [None]
+        assert time.monotonic() - began >= seconds
+
+
 def test_a_wait_ends_at_the_leader_with_its_client_or_its_timeout(region: Wired) -> None:
     region.block("blpop q 0").sock.close()
     assert region.run(region.connect(), "blpop q 0.01") == [None]
