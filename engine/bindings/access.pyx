@@ -321,6 +321,19 @@ def field_deadline(Store store not None, bytes key not None, bytes field not Non
     return deadline if store._check(status) else None
 
 
+def has_field_ttls(Store store not None, bytes key not None):
+    """Whether a field of the key may have a TTL."""
+    cdef int status
+    cdef bint found
+    cdef Slice name = bytes_slice(key)
+    with nogil:
+        store.lock()
+        status = op_type(store.keyspace, name)
+        found = store.keyspace.head.field_deadline != 0
+        store.unlock()
+    return store._check(status) > 0 and found
+
+
 def field_expire_at(Store store not None, bytes key not None, bytes field not None, int64_t deadline_ms):
     """Set the expiry time of a map's field in Unix ms, or remove it with 0. Returns whether the field exists."""
     cdef int status

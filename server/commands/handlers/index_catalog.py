@@ -80,8 +80,8 @@ def catalog_items(store: Store) -> list[tuple[bytes, bytes]]:
     return system_items(store, _PREFIX)
 
 
-def _records(store: Store) -> dict[tuple[int, bytes], bytes]:
-    items = ((register.split(b"/", 2), record) for register, record in catalog_items(store) if record)
+def _records(store: Store, prefix: bytes = _PREFIX) -> dict[tuple[int, bytes], bytes]:
+    items = ((register.split(b"/", 2), record) for register, record in system_items(store, prefix) if record)
     return {(int(number, 16), name): record for (_, number, name), record in items}
 
 
@@ -120,7 +120,11 @@ def put_index(call: StoreCall) -> object:
 def flushed_indexes(store: Store, key_map: KeyMap, databases: Iterable[int]) -> dict[tuple[int, bytes], bytes]:
     """The records that a flush of these database ids drops: not those that other regions need for their own keys."""
     numbers = {database_number(each) for each in databases if not key_map.has_instances(each)}
-    return {index: record for index, record in _records(store).items() if index[0] in numbers}
+    if not numbers:
+        return {}
+    # One seek for a FLUSHALL, whose databases are nearly all.
+    records = _records(store, _register(min(numbers), b"") if len(numbers) == 1 else _PREFIX)
+    return {index: record for index, record in records.items() if index[0] in numbers}
 
 
 def drop_flushed(store: Store, key_map: KeyMap, databases: Iterable[int]) -> None:

@@ -66,13 +66,16 @@ def swapdb(call: StoreCall) -> object:
         raise CommandError(f"CROSSSLOT SWAPDB would write keys whose home is {home}; nothing was done: run it there")
     suffix = b"\0ew.swap\0" + random.randbytes(16)
     try:
-        for name in sorted(names[first] | names[second]):
+        # COPY and MOVE do nothing if the source is missing, or has expired since it was listed.
+        for source, target in pair, pair[::-1]:
+            with _selected(call, call.database_id(source)):
+                for name in sorted(names[source] - names[target]):
+                    call.run("move", name, target)
+        for name in sorted(names[first] & names[second]):
             # In the key's own bucket, because the copy is logged and a residency rule must cover it.
             spare = name[:SPARE_STEM_BYTES] + suffix
-            # COPY and MOVE do nothing if the source is missing, or has expired since it was listed.
-            if name in names[second]:
-                _run_in(call, second, "copy", name, spare)
-                _run_in(call, second, "del", name)
+            _run_in(call, second, "copy", name, spare)
+            _run_in(call, second, "del", name)
             _run_in(call, first, "move", name, second)
             _run_in(call, second, "copy", spare, name, "db", first)
             _run_in(call, second, "del", spare)

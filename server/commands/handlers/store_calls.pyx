@@ -77,6 +77,8 @@ cdef void _run_handler(Store store, Call* call) noexcept with gil:
 
 
 cdef bytes _argument(value):
+    if type(value) is bytes:
+        return value
     if isinstance(value, bytes):
         return bytes(value)
     return format_float(value) if isinstance(value, float) else str(value).encode()

@@ -1,4 +1,4 @@
-"""The checksum, the decompression and the listpacks of RDB data, which touch every byte."""
+"""The checksum, the decompression, the strings and the listpacks of RDB data, which touch every byte."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcpy
@@ -84,6 +84,39 @@ def lzf_decompress(bytes data not None, Py_ssize_t size):
         done += length
     if done != size:
         raise RdbError("a compressed string is malformed")
+    return result
+
+
+cdef Py_ssize_t _store_rdb_length(uint8_t* into, uint64_t number) noexcept:
+    """Write a number in the length encoding, and return its size: at most 9 bytes."""
+    cdef int size = 1 if number >> 6 == 0 else 2 if number >> 14 == 0 else 5 if number >> 32 == 0 else 9
+    cdef int i
+    for i in range(size - 1, 0, -1):
+        into[i] = number & 255
+        number >>= 8
+    into[0] = number if size == 1 else 0x40 | number if size == 2 else 0x80 if size == 5 else 0x81
+    return size
+
+
+def encode_length(uint64_t number):
+    """An unsigned 64-bit number in the length encoding."""
+    cdef uint8_t encoded[9]
+    return PyBytes_FromStringAndSize(<const char*>encoded, _store_rdb_length(encoded, number))
+
+
+def encode_strings(tuple strings not None):
+    """Uncompressed strings, one after the other. Raises TypeError unless all are bytes."""
+    cdef uint8_t length[9]
+    cdef bytes string
+    cdef Py_ssize_t size = 0
+    for string in strings:
+        size += _store_rdb_length(length, len(string)) + len(string)
+    cdef bytes result = PyBytes_FromStringAndSize(NULL, size)
+    cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(result)
+    for string in strings:
+        out += _store_rdb_length(out, len(string))
+        memcpy(out, PyBytes_AS_STRING(string), len(string))
+        out += len(string)
     return result
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import chain
 from typing import BinaryIO, Final
 
 from everwrite.server.commands.rdb import redis_json
+from everwrite.server.commands.rdb.kernels import encode_length, encode_strings
 from everwrite.server.commands.rdb.packed import listpack_of
 from everwrite.server.commands.rdb.values import (
     MODULE_NAME_LETTERS,
@@ -27,6 +29,7 @@ from everwrite.server.commands.rdb.values import (
 __all__ = ["Writer", "encoding_of", "version_of"]
 
 _NODE_ENTRIES: Final = 100
+_STRINGS_PER_WRITE: Final = 256
 _UNSIGNED: Final = (1 << 64) - 1
 _ENCODINGS: Final = {
     bytes: Encoding.STRING,
@@ -70,18 +73,12 @@ class Writer:
     def length(self, *numbers: int) -> None:
         """Unsigned 64-bit numbers in the length encoding."""
         for number in numbers:
-            if number < 1 << 6:
-                self._write(bytes([number]))
-            elif number < 1 << 14:
-                self._write(struct.pack(">H", 0x4000 | number))
-            else:
-                self._write(struct.pack(">BI", 0x80, number) if number < 1 << 32 else struct.pack(">BQ", 0x81, number))
+            self._write(encode_length(number))
 
     def string(self, *strings: bytes) -> None:
         """Uncompressed strings."""
-        for string in strings:
-            self.length(len(string))
-            self._write(string)
+        for start in range(0, len(strings), _STRINGS_PER_WRITE):
+            self._write(encode_strings(strings[start : start + _STRINGS_PER_WRITE]))
 
     def value(self, value: Value, encoding: Encoding) -> None:
         """A value in its `encoding_of`, without the type byte."""
@@ -94,8 +91,7 @@ class Writer:
             case SortedSet(scores):
                 self.length(len(scores))
                 for member, score in scores.items():
-                    self.string(member)
-                    self._write(struct.pack("<d", score))
+                    self._write(encode_strings((member,)) + struct.pack("<d", score))
             case Hash():
                 self._hash(value, encoding)
             case Stream():
@@ -110,6 +106,9 @@ class Writer:
         if encoding == Encoding.HASH_TTL:
             self._write(struct.pack("<q", earliest_ms))
         self.length(len(value.fields))
+        if encoding == Encoding.HASH:
+            self.string(*chain.from_iterable(value.fields.items()))
+            return
         for name, item in value.fields.items():
             if encoding == Encoding.HASH_TTL:
                 self.length(value.expiries[name] - earliest_ms + 1 if name in value.expiries else 0)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from everwrite.bindings.access import has_field_ttls
 from everwrite.server.commands.rdb.commands import Command, with_items
 from everwrite.server.commands.rdb.key_reader import KeyReader, Words
 from everwrite.server.commands.types.pages import View
@@ -89,7 +90,8 @@ class Form(View, Generic[V]):
 
     def dump(self, call: StoreCall, key: bytes) -> V | None:
         """Read a key of this node."""
-        reader = KeyReader(lambda *words: call.run(*words, protocol=2), key)
+        field_ttls = has_field_ttls(call.store, call.stored(key))
+        reader = KeyReader(lambda *words: call.run(*words, protocol=2), key, field_ttls=field_ttls)
         return self.parse(reader, reader.call(*self.whole_command(key)))
 
     def check_loaded(self, call: StoreCall, content: KeyContent) -> None:

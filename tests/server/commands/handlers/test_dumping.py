@@ -9,7 +9,7 @@ from typing import get_args
 import pytest
 
 from everwrite.server.commands.rdb import payloads
-from everwrite.server.commands.rdb.kernels import crc64
+from everwrite.server.commands.rdb.kernels import crc64, encode_length, encode_strings
 from everwrite.server.commands.rdb.values import Hash, List, RdbError, SortedSet, TooLarge, Value
 from everwrite.server.commands.types import form_table
 from everwrite.server.commands.types.forms import Form
@@ -149,3 +149,10 @@ def test_every_form_has_the_operations_that_it_needs(form: Form) -> None:
     if "size_command" in own:
         assert {"length", "head", "pages", "joined"} <= own
         assert own & {"look_up", "paired"}
+
+
+def test_lengths_take_the_shortest_encoding() -> None:
+    numbers = 63, 64, 16383, 16384, 2**32 - 1, 2**32, 2**64 - 1
+    encoded = "3f 4040 7fff 8000004000 80ffffffff 810000000100000000 81ffffffffffffffff"
+    assert " ".join(encode_length(number).hex() for number in numbers) == encoded
+    assert encode_strings((b"", b"a", b"b" * 64)) == b"\x00\x01a\x40\x40" + b"b" * 64
