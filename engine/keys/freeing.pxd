@@ -31,6 +31,7 @@ cdef int defer_resets(Keyspace keys, int kind, const uint8_t* first, Reader* par
 # Free what stands in the way of storing an element of a kind into the loaded key. The caller stores the head.
 cdef int finish_clear(Keyspace keys, int kind) noexcept nogil
 # Free about `limit` entries of cleared collections. Returns how many; fewer than `limit` when none are left.
+# Within an `Attempt` it also ends at the first miss, and keeps what it has done.
 cdef int op_free(Keyspace keys, int limit) noexcept nogil
 # Whether the head alone shows that a clear covers every write of a collection.
 cdef bint clear_covers_context(Keyspace keys, int kind, const Seen* seen) noexcept nogil

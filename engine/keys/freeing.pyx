@@ -186,13 +186,12 @@ cdef int _free_counted(Keyspace keys, const Walk* walk, Element* element) noexce
     return element_encode(element, &keys.encoded) or keys.lsm.put(keys.lsm.key(walk.it), buffer_slice(&keys.encoded))
 
 
-cdef int64_t _free_space(Keyspace keys, int space, int kind, Buffer* position, int64_t limit) noexcept nogil:
-    """Free up to `limit` entries of the loaded key in a space, behind the entry key `position`, and advance that."""
+cdef int _free_space(Keyspace keys, int space, int kind, Buffer* position, int64_t* left) noexcept nogil:
+    """Free up to `left` entries of the loaded key in a space, behind the entry key `position`, and update both."""
     cdef bint counted = space == SPACE_ELEMENT and TRAITS[kind].counters
     cdef Element element
     cdef Walk walk
     cdef Slice rest
-    cdef int64_t freed = 0
     cdef int status = walk_init(&walk, keys.lsm) | collection_key(&walk.prefix, space, keys.loaded_key())
     if space == SPACE_ELEMENT or space == SPACE_RANK:
         status |= put_u8(&walk.prefix, <uint8_t>kind)
@@ -200,7 +199,7 @@ cdef int64_t _free_space(Keyspace keys, int space, int kind, Buffer* position, i
     rest = buffer_slice(position if walk.beyond_edge else &walk.prefix)
     status = Status.ERR_MEMORY if status | put_bytes(&walk.edge, rest.data, rest.size) else Status.OK
     element_init(&element)
-    while status >= 0 and freed < limit:
+    while status >= 0 and left[0]:
         status = walk_next(&walk, keys.lsm, &rest)
         if status <= 0:
             break
@@ -208,19 +207,22 @@ cdef int64_t _free_space(Keyspace keys, int space, int kind, Buffer* position, i
         status = put_bytes(position, rest.data, rest.size) or (
             _free_counted(keys, &walk, &element) if counted else keys.lsm.remove(rest)
         )
-        freed += 1
+        left[0] -= 1
     element_free(&element)
     walk_free(&walk, keys.lsm)
-    return status if status < 0 else freed
+    return min(status, 0)
 
 
-cdef int64_t _free_collection(Keyspace keys, int kind, int64_t limit) noexcept nogil:
-    """Free up to `limit` entries of the loaded key's cleared collection. With fewer it is done, and loses its mark."""
+cdef int _free_collection(Keyspace keys, int kind, int64_t* left) noexcept nogil:
+    """Free up to `left` entries of the loaded key's cleared collection, and subtract them.
+
+    1: it is done, and has lost its mark; 0: more is left, also after a read that has missed; or an error.
+    """
     cdef Buffer task, position
     cdef Pin pin
     cdef Slice stored
-    cdef int64_t freed = 0, status
-    cdef int space
+    cdef int64_t limit = left[0]
+    cdef int space, status
     buffer_init(&task)
     buffer_init(&position)
     pin_init(&pin)
@@ -232,40 +234,43 @@ cdef int64_t _free_collection(Keyspace keys, int kind, int64_t limit) noexcept n
         status = Status.ERR_MEMORY
     pin_release(&pin)
     for space in range(position.data[0] if position.size else <int>SPACE_ELEMENT, SPACE_FIELD_EXPIRY + 1):
-        if status >= 0 and freed < limit and _has_space(kind, space):
-            status = _free_space(keys, space, kind, &position, limit - freed)
-            freed += status
-    if status >= 0 and freed < limit:
+        if status >= 0 and left[0] and _has_space(kind, space):
+            status = _free_space(keys, space, kind, &position, left)
+    if status >= 0 and left[0]:
         head_collection(&keys.head, kind).levels = 0
-        status = keys.lsm.remove(buffer_slice(&task))
-    elif status >= 0:
+        status = keys.lsm.remove(buffer_slice(&task)) or 1
+    elif status >= 0 or (status == Status.ERR_MISSED and left[0] < limit):
         status = keys.lsm.put(buffer_slice(&task), buffer_slice(&position))
     buffer_free(&task)
     buffer_free(&position)
-    return status if status < 0 else freed
+    return status
 
 
 cdef int finish_clear(Keyspace keys, int kind) noexcept nogil:
-    cdef int64_t status = _free_collection(keys, kind, INT64_MAX) if head_is_cleared(&keys.head, kind) else 0
-    return finish_clear(keys, Kind.KIND_FIELD_TTL) if status >= 0 and TRAITS[kind].expiring else <int>min(status, 0)
+    cdef int64_t left = INT64_MAX
+    cdef int status = _free_collection(keys, kind, &left) if head_is_cleared(&keys.head, kind) else 1
+    if status == 0:
+        return Status.ERR_MISSED
+    return finish_clear(keys, Kind.KIND_FIELD_TTL) if status >= 0 and TRAITS[kind].expiring else min(status, 0)
 
 
 cdef int _run_task(Keyspace keys, Slice task, int limit) noexcept nogil:
     """Go on with the collection that an entry key of SPACE_FREEING names. Returns the work done, or an error."""
     cdef int kind = task.data[1]
-    cdef int freed, status = keys.load(SPACE_USER, slice_of(task.data + 2, task.size - 2))
+    cdef int64_t left = limit
+    cdef int status = keys.load(SPACE_USER, slice_of(task.data + 2, task.size - 2))
     if status < 0:
         return status
     if not head_is_cleared(&keys.head, kind):
         # The key has been purged with its partition.
         return min(keys.lsm.remove(task), 0) or 1
-    status = freed = <int>_free_collection(keys, kind, limit)
-    if 0 <= freed < limit:
+    status = _free_collection(keys, kind, &left)
+    if status == 1:
         keys.encoded.size = 0
         status = head_encode(&keys.head, &keys.encoded)
         if status >= 0:
             status = keys.lsm.put(buffer_slice(&keys.key), buffer_slice(&keys.encoded))
-    return status if status < 0 else max(freed, 1)
+    return status if status < 0 else max(limit - <int>left, 1)
 
 
 cdef int op_free(Keyspace keys, int limit) noexcept nogil:
@@ -276,12 +281,12 @@ cdef int op_free(Keyspace keys, int limit) noexcept nogil:
         return 0
     status = walk_init(&walk, keys.lsm) | put_u8(&walk.prefix, SPACE_FREEING) | put_u8(&walk.edge, SPACE_FREEING)
     status = Status.ERR_MEMORY if status else Status.OK
-    while status >= 0 and done < limit:
+    while status >= 0 and done < limit and not keys.lsm.cache.attempt.missed:
         status = walk_next(&walk, keys.lsm, &rest)
         if status <= 0:
             keys.all_freed = status == 0
             break
         status = _run_task(keys, keys.lsm.key(walk.it), limit - done)
-        done += status
+        done += max(status, 0)
     walk_free(&walk, keys.lsm)
-    return keys.errors.fail(status) if status < 0 else done
+    return keys.errors.fail(status) if status < 0 and status != Status.ERR_MISSED else done

@@ -8,6 +8,8 @@ from everwrite.keys.keyspace cimport Keyspace
 
 cdef enum:
     PRELOAD_READS_MAX = 32      # that one attempt starts
+    # Background steps in a row that only miss. A failed read looks like a slow one, so the next waits for the device.
+    PRELOAD_POLLS_MAX = 64
 
 
 # For a change of the loaded key, within an `Attempt`. OK, ERR_MISSED if the attempt has missed by now, or a read error.

@@ -26,6 +26,7 @@ import trio
 
 import everwrite
 from everwrite.bindings.access import keep_system_resident
+from everwrite.bindings.freeing_steps import FreeingSteps
 from everwrite.bindings.write_counts import memtable_entries
 from everwrite.errors import (
     CorruptionError,
@@ -118,6 +119,7 @@ class Node:
     ) -> None:
         self.config = config
         self.store = store
+        self._freeing = FreeingSteps(store)
         self.state = "starting"
         self.ports: dict[str, int] = {}
         policies = Policies(store, configured_policies(config), config.resolvers)
@@ -392,8 +394,7 @@ class Node:
 
     def _remove_some(self, limit: int) -> bool:
         """One step of `_remove_dead`. Returns whether more is left."""
-        entries = FREED_PER_REAPED * limit
-        more = self.store.has_room_to_free() and self.store.free_deleted(entries) >= entries
+        more = self.store.has_room_to_free() and self._freeing.step(FREED_PER_REAPED * limit)
         if self.core.clock.write_refusal():
             return more
         until_ms = self.messaging.pubsub.reported_expiry_ms()

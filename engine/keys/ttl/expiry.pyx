@@ -10,7 +10,7 @@ from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.types.hashes.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.preloading cimport PRELOAD_READS_MAX, preload_cleared
+from everwrite.keys.preloading cimport PRELOAD_POLLS_MAX, PRELOAD_READS_MAX, preload_cleared
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
@@ -25,7 +25,6 @@ cdef enum Reaping:
     SCAN_WAITING_MAX = 16000     # keys passed over by all steps of a scan
     RESCAN_MS = 1000
     FIELDS_BYTES = 1 << 20       # of one change that removes fields
-    REAP_POLLS_MAX = 64          # a failed read looks like a slow one, so then a step waits for the device
 
 
 @cython.final
@@ -150,18 +149,66 @@ cdef void _pause_scan(Keyspace keys, ReapScan scan, Buffer* last, int64_t now) n
     scan.unfinished, keys.next_deadline = True, min(keys.next_deadline, now)
 
 
-cdef int64_t _preload_due(Keyspace keys, LsmIterator* it, Slice start, int64_t before, int64_t limit) noexcept nogil:
-    """Start the reads for up to `limit` due keys. Returns how many precede the first miss, or `limit` without one."""
-    cdef int64_t looked = 0, ready = limit
+cdef bint _may_remove(Keyspace keys, const ReapBound* bound, bint defer_foreign, Dot ttl, int64_t at_ms) noexcept nogil:
+    """Whether what has expired at `at_ms` in the loaded key, by the update `ttl`, waits for no other store."""
+    if defer_foreign and _is_deferred(keys, ttl, keys.clock.now_ms() - at_ms):
+        return False
+    return bound == NULL or _is_stable(keys, bound, ttl)
+
+
+cdef int64_t _removal_work(Keyspace keys) noexcept nogil:
+    """The loaded key and its elements, as `op_reap` counts them."""
+    cdef int64_t work = 1
+    cdef int i
+    for i in range(keys.head.collection_count):
+        work += <int64_t>min(keys.head.collections[i].count, 1 << 20)
+    return work
+
+
+cdef int _preload_fields(
+    Keyspace keys, int64_t before, int64_t limit, const ReapBound* bound, bint defer_foreign, int* reads
+) noexcept nogil:
+    """Start the reads of `_remove_fields`, and add them to `reads`. Returns the number of fields."""
+    cdef Walk walk
+    cdef Slice name
+    cdef int64_t deadline
+    cdef int fields = 0, found
+    cdef int status = walk_field_index(keys.lsm, keys.loaded_key(), keys.head.field_deadline, &walk)
+    while status >= 0 and fields < limit and reads[0] < PRELOAD_READS_MAX:
+        deadline = next_indexed(keys.lsm, &walk, &name)
+        reads[0] += deadline == Status.ERR_MISSED
+        if not 0 < deadline <= before:
+            break
+        found = keys.load_element(Kind.KIND_FIELD_TTL, name)
+        if found > 0 and keys.element.size:
+            if not _may_remove(keys, bound, defer_foreign, keys.element.dots[keys.element.size - 1].dot, deadline):
+                break
+        reads[0] += found == Status.ERR_MISSED
+        reads[0] += keys.load_element(Kind.KIND_MAP, name) == Status.ERR_MISSED
+        fields += 1
+    walk_free(&walk, keys.lsm)
+    return fields
+
+
+cdef int64_t _preload_due(
+    Keyspace keys, LsmIterator* it, Slice start, int64_t before, int64_t limit, const ReapBound* bound,
+    bint defer_foreign,
+) noexcept nogil:
+    """Start the reads for `limit` units of work. Returns how many due keys, at most `limit`, need no further one."""
+    cdef int64_t looked = 0, work = 0, ready = limit, deadline
     cdef int reads = 0, status
     keys.lsm.cache.begin_attempt(&keys.log.wal.end)
     keys.lsm.cache.allow_misses(True)
     status = keys.lsm.seek(it, start)
-    while status > 0 and looked < limit and reads < PRELOAD_READS_MAX:
-        if not 0 < indexed_expiry(keys.lsm.key(it)) <= before:
+    while status > 0 and looked < limit and work < limit and reads < PRELOAD_READS_MAX:
+        deadline = indexed_expiry(keys.lsm.key(it))
+        if not 0 < deadline <= before:
             break
         status = keys.begin(indexed_key(keys.lsm.key(it)))
-        if status >= 0 and keys.expired:
+        if status >= 0 and head_deadline(&keys.head) != deadline and keys.head.field_deadline == deadline:
+            work += _preload_fields(keys, before, limit - work, bound, defer_foreign, &reads)
+        elif status >= 0 and keys.expired and _may_remove(keys, bound, defer_foreign, keys.head.expiry_dot, deadline):
+            work += _removal_work(keys)
             status = preload_cleared(keys, -1)
         reads += status == Status.ERR_MISSED
         status = keys.lsm.next(it)
@@ -185,7 +232,6 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     cdef bint resumes = scan is not None and scan.cursor.size > 0
     cdef int looked = 0, removed = 0, waiting = 0, removed_before
     cdef int status
-    cdef int i
     if keys.errors.failed:
         return Status.ERR_FAILED
     it = expiry_iterator(keys)
@@ -199,8 +245,8 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
         # Not from the beginning: what was removed there stands in the way until all tables are merged.
         status = put_expiry_key(&due, keys.first_deadline, empty_slice())
     if status == 0 and scan is not None:
-        if scan.polls < REAP_POLLS_MAX and not keys.lsm.is_all_in_memtable():
-            looks_max = _preload_due(keys, it, buffer_slice(&due), before, looks_max)
+        if scan.polls < PRELOAD_POLLS_MAX and not keys.lsm.is_all_in_memtable():
+            looks_max = _preload_due(keys, it, buffer_slice(&due), before, looks_max, bound, defer_foreign)
         scan.polls = 0 if looks_max else scan.polls + 1
         if scan.polls:
             scan.unfinished = True
@@ -247,9 +293,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
             next_look = min(next_look, deadline)
             first_left = min(first_left, deadline)
         else:
-            removed += 1
-            for i in range(keys.head.collection_count):
-                removed += <int>min(keys.head.collections[i].count, 1 << 20)
+            removed += <int>_removal_work(keys)
             status = _remove_any_size(keys, indexed_key(buffer_slice(&due)), bound != NULL)
         waiting += removed == removed_before
         if status >= 0:

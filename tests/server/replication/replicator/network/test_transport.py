@@ -217,7 +217,10 @@ def test_a_batch_that_is_with_the_decoder_outlives_its_connection(authority, tmp
 
 
 @pytest.mark.slow
-def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(authority: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("in_map", [False, True])
+def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(
+    authority: Path, tmp_path: Path, in_map: bool
+) -> None:
     require_nonblocking_reads(tmp_path)
     blocking_reads = polls = 0
 
@@ -230,14 +233,14 @@ def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(authorit
         return errno.EAGAIN if call == "preadv2" and polls % 3 else None
 
     async def write(key: bytes) -> None:
-        first[key] = b"new"
+        put({key: b"new"})
         us.transport.local_write()
         await eventually_async(lambda: second.digest() == first.digest(), what="it has arrived")
 
     async def test() -> None:
         nonlocal blocking_reads
         async with running(us, eu):
-            first.put_many((b"%04d" % each, random.Random(each).randbytes(3000)) for each in range(1000))
+            put({b"%04d" % each: random.Random(each).randbytes(3000) for each in range(1000)})
             await write(b"loaded")
             second.compact(keep_log=True)
             blocking_reads = 0
@@ -250,6 +253,7 @@ def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(authorit
         Database(tmp_path / "us") as first,
         Database(tmp_path / "eu", files=files, background=False, mapped_reads=False) as second,
     ):
+        put = first.map(b"map").set if in_map else first.put_many
         us = Shell(authority, "us", first, ports["us"], {})
         eu = Shell(authority, "eu", second, ports["eu"], {"us": ports["us"]})
         run(test)

@@ -1,0 +1,8 @@
+from typing import Self, final
+
+from everwrite.replica.store import Store
+
+@final
+class FreeingSteps:
+    def __new__(cls, store: Store) -> Self: ...
+    def step(self, limit: int) -> bool: ...
