@@ -1,5 +1,7 @@
-"""Changing the size of a store's block cache while it is open."""
+"""The sizes of an open store's caches."""
 
+from everwrite.crdt.visibility cimport Visibility
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.block_pool cimport BlockPool, block_pool_new
@@ -27,3 +29,11 @@ def limit_block_cache(Store store not None, size_t limit):
         cache.reserve(reserved)
         store.unlock()
         counted_release(&pool.counted)
+
+
+def key_cache_bytes(Store store not None):
+    """What the caches of keys/key_caches.pxd take."""
+    cdef Keyspace keys = store.keyspace
+    cdef Visibility visibility = <Visibility>keys.lsm.dead_ranges.filter
+    tallies, deques = visibility.tallies.memory_bytes(), store.deques.memory_bytes()
+    return keys.lsm.dead_ranges.memory + keys.bitmap.capacity + tallies + deques

@@ -12,13 +12,16 @@ from everwrite.util.hashing cimport hash64
 
 
 cdef enum:
-    TALLY_SETS = 4096
     TALLY_WAYS = 8
+
+
+cdef inline size_t _tally_sets(FieldTallies tallies) noexcept nogil:
+    return max(tallies.ranges.memory_max // (TALLY_WAYS * sizeof(FieldTally)), <size_t>1)
 
 
 @cython.no_gc_clear
 cdef class FieldTallies:
-    """The tallies of one store, with up to `range_bytes` of ranges."""
+    """The tallies of one store. They take up to `range_bytes`, and so do their ranges."""
 
     def __cinit__(self, size_t range_bytes):
         self.ranges = DeadRanges()
@@ -27,11 +30,15 @@ cdef class FieldTallies:
     def __dealloc__(self):
         free(self.slots)
 
+    def memory_bytes(self):
+        """What the tallies and their ranges take."""
+        return self.ranges.memory + (0 if self.slots == NULL else _tally_sets(self) * TALLY_WAYS * sizeof(FieldTally))
+
     cdef FieldTally* find(self, Slice key, Sum sum, int64_t now_ms) noexcept nogil:
         if self.slots == NULL:
             return NULL
         cdef uint64_t key_hash = hash64(key, 0)
-        cdef FieldTally* ways = &self.slots[key_hash % TALLY_SETS * TALLY_WAYS]
+        cdef FieldTally* ways = &self.slots[key_hash % _tally_sets(self) * TALLY_WAYS]
         cdef FieldTally* found = NULL
         cdef int i
         for i in range(TALLY_WAYS):
@@ -46,11 +53,11 @@ cdef class FieldTallies:
 
     cdef FieldTally* add(self, Slice key, Sum sum, int64_t now_ms) noexcept nogil:
         if self.slots == NULL:
-            self.slots = <FieldTally*>calloc(TALLY_SETS * TALLY_WAYS, sizeof(FieldTally))
+            self.slots = <FieldTally*>calloc(_tally_sets(self) * TALLY_WAYS, sizeof(FieldTally))
             if self.slots == NULL:
                 return NULL
         cdef uint64_t key_hash = hash64(key, 0)
-        cdef FieldTally* ways = &self.slots[key_hash % TALLY_SETS * TALLY_WAYS]
+        cdef FieldTally* ways = &self.slots[key_hash % _tally_sets(self) * TALLY_WAYS]
         cdef FieldTally* tally = ways
         cdef int i
         for i in range(TALLY_WAYS):

@@ -9,6 +9,7 @@ from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.positions cimport Place, place_at_end, place_name
 from everwrite.crdt.state cimport KIND_SEQUENCE, MAX_KEY, MAX_VALUE, Sum, head_count
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.key_caches cimport key_cache_limit
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
@@ -35,6 +36,14 @@ cdef struct Ends:
     Sum sum
     uint64_t length
     Window windows[2]           # front, back
+    size_t charged              # its part of `EndsCache.bytes`
+
+
+cdef struct EndsCache:
+    Ends slots[CACHED_SEQUENCES]    # first, as `Deques.cache` points to them
+    size_t bytes                # of all windows; that of `last` may have changed since
+    size_t last                 # the slot of the last operation
+    size_t hand                 # the slot that is evicted next
 
 
 @cython.final
@@ -53,6 +62,10 @@ cdef class Deques:
         buffer_free(&self.array)
         buffer_free(&self.scratch)
         buffer_free(&self.name)
+
+    def memory_bytes(self):
+        """What the cached positions take."""
+        return 0 if self.cache == NULL else (<EndsCache*>self.cache).bytes
 
     cdef int64_t push(self, Slice key, bint back, const Slice* values, size_t count) noexcept nogil:
         cdef Ends* ends
@@ -160,6 +173,28 @@ cdef class Deques:
         return Status.OK
 
 
+cdef inline void _charge_ends(EndsCache* cache, Ends* ends) noexcept nogil:
+    cache.bytes -= ends.charged
+    ends.charged = ends.windows[0].stack.capacity + ends.windows[1].stack.capacity
+    cache.bytes += ends.charged
+
+
+cdef Ends* _use_slot(EndsCache* cache, size_t slot, size_t bytes_max) noexcept nogil:
+    """Count what the last operation has allocated, and evict other slots until the windows fit."""
+    cdef Ends* victim
+    _charge_ends(cache, &cache.slots[cache.last])
+    cache.last = slot
+    while cache.bytes > max(bytes_max, cache.slots[slot].charged):
+        cache.hand = (cache.hand + 1) % CACHED_SEQUENCES
+        if cache.hand != slot:
+            victim = &cache.slots[cache.hand]
+            buffer_free(&victim.windows[0].stack)
+            buffer_free(&victim.windows[1].stack)
+            _forget(victim)
+            _charge_ends(cache, victim)
+    return &cache.slots[slot]
+
+
 cdef int _open(Deques self, Slice key, Ends** found) noexcept nogil:
     """Load a key, and find its entry of the cache."""
     cdef Ends* ends
@@ -168,10 +203,10 @@ cdef int _open(Deques self, Slice key, Ends** found) noexcept nogil:
     if kind < 0:
         return kind
     if self.cache == NULL:
-        self.cache = <Ends*>calloc(CACHED_SEQUENCES, sizeof(Ends))
+        self.cache = <Ends*>calloc(1, sizeof(EndsCache))
         if self.cache == NULL:
             return Status.ERR_MEMORY
-    ends = found[0] = &self.cache[hash64(key, 0) % CACHED_SEQUENCES]
+    ends = found[0] = _use_slot(<EndsCache*>self.cache, hash64(key, 0) % CACHED_SEQUENCES, key_cache_limit(self.keys))
     if ends.length != length or ends.sum.low != self.keys.head.sum.low or ends.sum.high != self.keys.head.sum.high:
         _forget(ends)
         ends.sum = self.keys.head.sum

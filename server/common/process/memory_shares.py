@@ -14,6 +14,8 @@ MIB: Final = 1 << 20
 # The active one and those that wait for a flush, while a replica set has no leader; three at other times.
 MEMTABLES_MAX: Final = 9
 PROCESS_BYTES: Final = 96 * MIB
+# Those of engine/keys/key_caches.pxd, which take a sixteenth of a memtable each.
+KEY_CACHES: Final = 5
 # The largest value must still fit.
 REDIS_BUFFER_BYTES_MIN: Final = 128 * MIB
 HTTP_BUFFER_BYTES_MIN: Final = 64 * MIB
@@ -34,10 +36,15 @@ class MemoryShares(NamedTuple):
     tracking_table: int
 
     @property
+    def key_caches(self) -> int:
+        """The store derives their limit from `memtable`."""
+        return KEY_CACHES * self.memtable // 16
+
+    @property
     def total(self) -> int:
         """The memory that a node needs when all of them are full at once, without indexes, eviction and tracking."""
         optional = self.indexes + self.eviction_table + self.tracking_table
-        return sum(self) - optional + (MEMTABLES_MAX - 1) * self.memtable + PROCESS_BYTES
+        return sum(self) - optional + (MEMTABLES_MAX - 1) * self.memtable + self.key_caches + PROCESS_BYTES
 
 
 def memory_shares(capacity: int) -> MemoryShares:

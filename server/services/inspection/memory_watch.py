@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.bindings.cache_limit import limit_block_cache
+from everwrite.bindings.cache_limit import key_cache_bytes, limit_block_cache
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.util.cadence import next_beat, poll_interval
 from everwrite.util.resources import memory_capacity, private_memory, release_free_memory
@@ -60,6 +60,7 @@ class MemoryWatch:
         uses = {
             "memtables": sizes["memtable_bytes"] + sizes["frozen_bytes"],
             "block_cache": sizes["cache_bytes"] + sizes["cache_reserved_bytes"],
+            "key_caches": key_cache_bytes(self._store),
             **{name: used() for name, used in self._consumers.items()},
         }
         return uses | {"other": max((self._measure() or 0) - sum(uses.values()), 0)}

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from everwrite.bindings import contents, discarded
+from everwrite.bindings.cache_limit import key_cache_bytes
 from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.server.commands.rdb.values import Set
 from everwrite.server.commands.types.form_table import commands_of
@@ -111,6 +112,16 @@ def test_an_idle_bitmap_is_folded_once_its_writes_are_stable(three, single):
     assert [fold_idle_bitmaps(store) for store in stores] == [1, 1, 0], "by the writer and by a reader"
     converge(three)
     assert [region.run("memory usage k / get k") for region in three] == [single.run("memory usage k / get k")] * 3
+
+
+def test_a_shown_bitmap_beyond_the_cache_limit_is_dropped(three):
+    east = three[0]
+    east.pipeline([("setbit", "k", 0, 1), ("setbit", "k", 8 * (5 << 20), 1)])
+    assert east("get", "k").count(b"\x80") == 2
+    assert key_cache_bytes(east.store) > 5 << 20
+    fold_idle_bitmaps(east.store)
+    assert key_cache_bytes(east.store) < 1 << 20
+    assert east("bitcount", "k") == 2
 
 
 def test_a_folded_and_compacted_bitmap_tells_its_last_bit_write(three):
