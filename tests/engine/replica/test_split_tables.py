@@ -130,6 +130,6 @@ def test_a_mostly_deleted_oversized_table_is_compacted_in_little_space(tmp_path)
         fill(db)
         drop_keys(db, [b"%04d" % number for number in range(1000) if number % 50])
     with opened(tmp_path) as db:
-        db._maintenance.compactor._reserve = lambda size, _: nullcontext(size < 300_000)
+        db._maintenance.compactor._reserve = lambda size, *_: nullcontext(size < 300_000)
         db.compact()
         assert db.stats()["table_entries"] == 20

@@ -28,6 +28,7 @@ BODIES = {
     "ArrayInsert": b'{"values":[1],"index":0}',
     "ArrayPop": b'{"index":0}',
     "Batch": b'{"commands":[["INCR","n"]]}',
+    "Reservation": b'{"error_rate":0.01,"capacity":100}',
 }
 VALUES = {"ttl": "5m", "limit": "2", "min": "0", "max": "9", "path": "$", "consistency": "local_quorum"}
 WORDS = sorted(
