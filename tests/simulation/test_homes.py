@@ -7,7 +7,10 @@ from dataclasses import replace
 from itertools import combinations
 
 import pytest
+from msgspec.structs import replace as replace_fields
 
+from everwrite.crdt.clock import merge
+from everwrite.server.requests.homes.in_sync import SyncReports
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor
 from everwrite.server.requests.homes.lease_holder import HomeHolder, Round
 from everwrite.server.requests.homes.moves import Move
@@ -54,6 +57,95 @@ def test_two_regions_and_a_witness_lose_each_site_and_link_in_turn(seed: int) ->
         world.heal()
         world.run(8, until=lambda home=home: world.home() != home)
         assert world.home() == home
+
+
+def fall_behind(world: World, how: str) -> None:
+    """Region b gets none of the writes of a for 15 s, while a keeps its lease."""
+    a, b, witness = world.regions.values()
+    if how == "cut":
+        world.cut(a, b)
+    for node in b:
+        node.alive, node.lagging = how != "outage", how != "cut"
+    if how == "lag of a majority":
+        b[0].lagging = False
+        world.after(14, lambda: setattr(b[0], "alive", False))
+    if how == "lag unknown to the witness":
+        world.cut(a, witness)
+    world.run(15, until=lambda: world.home() != "a")
+    assert world.home() == "a"
+
+
+def kill(world: World, region: str) -> None:
+    for node in world.regions[region]:
+        node.alive = False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarted", ["", WITNESS, "b"])
+@pytest.mark.parametrize("how", ["cut", "outage", "lag", "lag of a majority", "lag unknown to the witness"])
+def test_a_stale_region_needs_a_forced_move(how: str, restarted: str) -> None:
+    world = served(witness=True)
+    fall_behind(world, how)
+    kill(world, "a")
+    for node in world.nodes:
+        if node.region == restarted or (node.region == "b" and not node.alive):
+            node.start()
+    world.run(20)
+    assert (world.home(), world.elections) == (None, [])
+    assert {PREFIX: "b"} in [node.grantor.stale() for node in world.nodes if node.alive]
+    for node in world.regions["b"]:
+        node.grantor.adopt(Move(PREFIX, 2, 0, "b", {}, voters=tuple(world.regions)))
+    world._owed[2, 0] = {}
+    world.run(3)
+    assert world.home() == "b"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["cut", "outage", "lag"])
+def test_a_region_that_has_caught_up_is_elected_again(how: str) -> None:
+    world = served(witness=True)
+    fall_behind(world, how)
+    world.heal()
+    world.run(7)
+    assert not any(node.grantor.stale() for node in world.nodes)
+    kill(world, "a")
+    world.run(FAILOVER_SECONDS, until=lambda: world.home() == "b")
+    assert world.home() == "b"
+
+
+@pytest.mark.slow
+def test_an_old_candidacy_does_not_elect_a_stale_region() -> None:
+    world = served(witness=True)
+    fall_behind(world, "cut")
+    node = world.regions["b"][0]
+    node.grantor.adopt(replace_fields(node.table.begin(PREFIX, "b", 2, fenced=True), voters=tuple(world.regions)))
+    world.run(20)
+    assert world.home() == "a"
+    assert {move.region for move in world.elections} == {"a"}
+
+
+@pytest.mark.slow
+def test_a_stale_region_does_not_shorten_the_cut_of_a_planned_move() -> None:
+    world = served(witness=True)
+    fall_behind(world, "cut")
+    cut = merge({}, *(node.store.applied for node in world.regions["a"]))
+    for node in world.nodes:
+        node.grantor.adopt(Move(PREFIX, 2, 0, "b", cut, voters=tuple(world.regions), acknowledged=True))
+    world.run(30)
+    assert (world.home(), world.elections) == (None, [])
+    world.heal()
+    world.run(FAILOVER_SECONDS, until=world.home)
+    assert world.home() is not None
+
+
+@pytest.mark.slow
+def test_the_election_of_a_stale_region_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SyncReports, "may_succeed", lambda *_: True)
+    world = served(witness=True)
+    fall_behind(world, "cut")
+    kill(world, "a")
+    with pytest.raises(AssertionError, match="a stale region was elected"):
+        world.run(20)
 
 
 def test_a_home_that_reaches_a_majority_stays() -> None:

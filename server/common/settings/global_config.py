@@ -123,8 +123,8 @@ def region_of(name: str) -> str:
 
 
 def is_witness(name: str) -> bool:
-    """Whether a voter is a witness, which never leads."""
-    return name.split("/")[1] == WITNESS_NODE
+    """Whether a voter of a document or a move is a witness, which never leads."""
+    return f"/{WITNESS_NODE}/" in name
 
 
 class Roll(NamedTuple):

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from everwrite.server.requests.homes.moves import Fence, Move
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.rpc.rpc import Call
-    from everwrite.server.requests.rpc.witness_link import WitnessLink
 
 __all__ = ["EarlyStates"]
 
@@ -57,10 +56,9 @@ class EarlyStates:
         homes: Homes,
         forwarder: HomeForwarder,
         call: Call,
-        witness: WitnessLink,
     ) -> None:
         self._store, self._coordination, self._homes, self._call = store, coordination, homes, call
-        self._forwarder, self._witness = forwarder, witness
+        self._forwarder = forwarder
 
     async def fetch(self, move: Move) -> set[bytes]:
         """The states that the reachable regions have beyond the fences of a move.
@@ -88,7 +86,7 @@ class EarlyStates:
         """Sets of regions, each with the number that intersects every majority which has written keys of a move."""
         residency = self._homes.table.residency
         # A witness votes on the move, but is in no quorum of a write.
-        if not residency.plan.epoch and self._witness.region not in move.voters:
+        if not residency.plan.epoch and not move.has_witness:
             return [({*move.voters}, len(move.voters) // 2 + 1)]
         # Rules within the prefix have their own regions, and the move's voters follow a change only later.
         rules, regions = residency.plan.voting, dict.fromkeys((self._homes.region, *self._homes.regions()))

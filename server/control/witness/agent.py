@@ -10,11 +10,11 @@ import msgspec
 import trio
 
 from everwrite.errors import PeerError
-from everwrite.server.common.settings.global_config import WITNESS_NODE, region_of, voter
+from everwrite.server.common.settings.global_config import WITNESS_NODE
 from everwrite.server.common.settings.witness_settings import WITNESS_SINCE, WitnessAddress, witness_in
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, HealthReport
-from everwrite.server.control.witness.messages import Poll, PollReply, WitnessView
+from everwrite.server.control.witness.messages import Poll, PollReply, WitnessView, digest_of
 from everwrite.server.replication.protocol.wire.request_kinds import HEALTH
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class WitnessAgent:
             region=self._named.region,
             address=self._named.address,
             error=self._obstacle() or self._error,
-            votes=self._voter() in self._configuration.document.voters,
+            votes=self._link.voter in self._configuration.document.voters,
             software=reply.software if reply else "",
             certificate_expires=reply.certificate_expires if reply else None,
         )
@@ -105,13 +105,6 @@ class WitnessAgent:
             link.region, link.store_id, link.is_up = used.region if used else "", None, False
             self._changed.cancel()
         self._health.health.set_witness(link.region)
-        # Otherwise two processes with one name could each give a region its majority.
-        admitted = {name for name in document.voters if region_of(name) == link.region}
-        is_never_admitted = self._config.etcd is not None or len(self._regions()) % 2 == 0
-        link.is_voter = admitted == {self._voter()} or (is_never_admitted and not admitted)
-
-    def _voter(self) -> str:
-        return "" if self._link.store_id is None else voter(self._link.region, WITNESS_NODE, self._link.store_id)
 
     def _check_hello(self, hello: Hello) -> None:
         if hello.region == self._link.region:
@@ -139,6 +132,7 @@ class WitnessAgent:
                 health.found[0], [self._config.region, *self._regions()], document.founded, document.epoch,
                 self._reply.votes if self._reply else None,
                 None if held == (document.founded, document.epoch) else document, [] if moves == told else moves,
+                digest_of(moves),
             )  # fmt: skip
             outcome = await link.ask(HEALTH, msgspec.msgpack.encode(poll), ANSWER_SECONDS)
             if outcome.data is None:
@@ -158,7 +152,8 @@ class WitnessAgent:
         if not link.is_up and self._used is not None:
             link.store_id, link.is_up = reply.votes.store_id, True
             self._note(self._used, "")
-            self._follow()
+        link.stale = reply.stale
+        self._homes.learn(reply.moves)
         self._health.heard_witness(
             HealthReport(link.region, WITNESS_NODE, True, Finding.WELL, (), 0.0, reply.regions, {})
         )

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from everwrite.server.common.settings.global_config import Document
 from everwrite.server.control.region_health.health import Finding
 from everwrite.server.requests.homes.moves import Move
 
-__all__ = ["Poll", "PollReply", "VoteCount", "WitnessView"]
+__all__ = ["Poll", "PollReply", "VoteCount", "WitnessView", "digest_of"]
 
 
 class VoteCount(msgspec.Struct, array_like=True, frozen=True):
@@ -28,6 +30,7 @@ class Poll(msgspec.Struct, array_like=True, frozen=True):
         votes: From the last reply that the sender has got.
         document: That document, if the witness may lack it.
         moves: The newest move of each prefix, if the witness may lack one.
+        digest: `digest_of` those moves, also if they are left out.
     """
 
     finding: Finding
@@ -37,10 +40,15 @@ class Poll(msgspec.Struct, array_like=True, frozen=True):
     votes: VoteCount | None = None
     document: Document | None = None
     moves: list[Move] = []
+    digest: int = 0
 
 
 class PollReply(msgspec.Struct, array_like=True, frozen=True):
-    """How the witness finds the `regions`, and its configuration. The `document` is sent if the poller's is older."""
+    """How the witness finds the `regions`, and its configuration.
+
+    The `document` is sent if the poller's is older, and the `moves` if the poller's differ. `stale` is
+    `HomeGrantor.stale`.
+    """
 
     regions: dict[str, Finding]
     founded: tuple[int, int]
@@ -49,6 +57,8 @@ class PollReply(msgspec.Struct, array_like=True, frozen=True):
     document: Document | None = None
     software: str = ""
     certificate_expires: int | None = None  # Unix seconds
+    moves: list[Move] = []
+    stale: dict[bytes, str] = {}
 
 
 class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,3 +70,8 @@ class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
     votes: bool = False  # on the configuration
     software: str = ""
     certificate_expires: int | None = None
+
+
+def digest_of(moves: Iterable[Move]) -> int:
+    """A number that changes when any of the moves is superseded."""
+    return sum(sum(move.order) for move in moves) % (1 << 64)

@@ -22,7 +22,7 @@ from everwrite.errors import ProtocolError
 from everwrite.server.common.settings.global_config import WITNESS_NODE, Council, Document, Letter, Roll, voter
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.control.region_health.health import Health, HealthReport
-from everwrite.server.control.witness.messages import Poll, PollReply, VoteCount
+from everwrite.server.control.witness.messages import Poll, PollReply, VoteCount, digest_of
 from everwrite.server.replication.protocol.wire.request_kinds import CONFIG, HEALTH, HOME_BROADCAST
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeLeaseRequest, HomeVote
@@ -95,9 +95,11 @@ class Witness:
         self._health.heard(now, HealthReport(*sender, True, poll.finding, (), 0.0, {}, {}))
         document = self._council.document
         is_newer = document.founded == poll.founded and document.epoch > poll.epoch
+        moves = self._table.known()
         return PollReply(
             self._health.sees(now), document.founded, document.epoch, self._vote_count(),
             document if is_newer else None, software_version(), self.certificate_expires,
+            [] if digest_of(moves) == poll.digest else moves, self._grantor.stale(),
         )  # fmt: skip
 
     def _vote_count(self) -> VoteCount:

@@ -14,10 +14,11 @@ import trio
 from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.planning.preconditions import VOTERS_MIN, failover_obstacle
-from everwrite.server.common.settings.global_config import WITNESS_NODE
+from everwrite.server.common.settings.global_config import WITNESS_NODE, is_witness, region_of, voter
 from everwrite.server.common.util.cadence import beat_after, next_poll
 from everwrite.server.replication.protocol.wire.request_kinds import HOME_BROADCAST
 from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
+from everwrite.server.requests.homes.in_sync import LAG_SECONDS_MAX
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeLeaseRequest, HomeVote
 from everwrite.server.requests.homes.lease_holder import (
     ROUND_SECONDS,
@@ -99,8 +100,9 @@ class LeaseAgent:
 
         Raises `ConfigError` if they are too few or lack direct links, and `Unavailable` unless all their nodes answer.
         """
+        electors = [*map(region_of, self._electors(prefix))]
         # No plan precedes a change of the voters that follows the regions.
-        if obstacle := failover_obstacle(self._electors(), [*filter(self._tunnelled, self._broadcast.regions())]):
+        if obstacle := failover_obstacle(electors, [*filter(self._tunnelled, self._broadcast.regions())]):
             raise ConfigError(obstacle)
         if len(self._allowed(prefix)) < 2:
             raise ConfigError(f"no second region may store {name_of(prefix)}: allow one, or choose manual failover")
@@ -118,16 +120,17 @@ class LeaseAgent:
     def _voters(self, prefix: bytes) -> tuple[str, ...]:
         """The regions that store a prefix. Two of them need a third voter, which gets no keys."""
         allowed = self._allowed(prefix)
-        others = [region for region in self._electors() if region not in allowed]
+        others = [region for region in self._electors(prefix) if region not in allowed]
         return tuple(sorted([*allowed, *others][: max(len(allowed), VOTERS_MIN)]))
 
     def problems(self) -> list[str]:
         """The automatic homes that the loss of one region would leave without a majority of voters or a successor."""
-        regions, found = self._electors(), []
+        stale, found = self._grantor.stale() | (self._witness.stale if self._witness.is_up else {}), []
         for move in self._homes.table.automatic():
-            left = [voter for voter in move.voters if voter in regions]
+            regions = self._electors(move.prefix)
+            left = [name for name in move.voters if name in regions]
             if 2 * (len(left) - 1) > len(move.voters):
-                if cause := self._without_successor(move):
+                if cause := self._without_successor(move) or _staleness(stale.get(move.prefix)):
                     found.append(f"the home of {name_of(move.prefix)} cannot fail over: {cause}")
                 continue
             if 2 * len(left) <= len(move.voters):
@@ -185,29 +188,34 @@ class LeaseAgent:
     def _regions(self) -> list[str]:
         return sorted({self._broadcast.region, *self._broadcast.regions()})
 
-    def _electors(self) -> list[str]:
+    def _electors(self, prefix: bytes) -> list[str]:
         """The data regions, and then the witness."""
-        return [*self._regions(), *filter(None, [self._witness.region])]
+        if not (link := self._witness).region:
+            return self._regions()
+        # Only a store that answers replaces the present one. Store 0 never votes: it holds the place until one does.
+        present = [name for name in self._homes.table.newest(prefix).voters if region_of(name) == link.region]
+        name = present[0] if present and not link.is_up else voter(link.region, WITNESS_NODE, link.store_id or 0)
+        return [*self._regions(), name]
 
     def _standing(self) -> Standing:
         region, node = self._broadcast.region, self._broadcast.node
         reachable = {name for name, nodes in self._broadcast.regions().items() if nodes}
-        if self._witness.is_up and self._witness.is_voter:
-            reachable.add(self._witness.region)
+        if self._witness.is_up:
+            reachable.add(self._witness.voter)
         living = sorted({node, *self._living()})
         if 2 * len(living) > len(self._data_nodes()) and not self._store.read_only_because:
             reachable.add(region)
         eligible = region not in self._homes.table.drained()
-        return Standing(reachable, eligible, living.index(node), self._witness.region)
+        return Standing(reachable, eligible, living.index(node))
 
     async def _collect(self, region: str, payload: bytes) -> dict[str, bytes] | None:
         """The encoded votes of a region, by node; None if it does not answer."""
-        if region != (witness := self._witness).region:
+        if not is_witness(region):
             answers = await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS)
             return None if answers is None else answers.by_node
-        if not (witness.is_up and witness.is_voter):
+        if not (self._witness.is_up and self._witness.voter == region):
             return None
-        vote = (await witness.ask(HOME_BROADCAST, payload, ROUND_SECONDS)).data
+        vote = (await self._witness.ask(HOME_BROADCAST, payload, ROUND_SECONDS)).data
         return None if vote is None else {WITNESS_NODE: vote}
 
     async def _ask(self, sent: Round, region: str, payload: bytes) -> None:
@@ -223,6 +231,17 @@ class LeaseAgent:
         request = msgspec.msgpack.decode(payload, type=HomeLeaseRequest)
         members = sorted(self._data_nodes())
         return msgspec.msgpack.encode(self._grantor.answer(trio.current_time(), request, members))
+
+
+def _staleness(region: str | None) -> str:
+    """Why a witness would not elect the `region`, and what to do; empty without one."""
+    if region is None:
+        return ""
+    return (
+        f"{region} is not known to be within {LAG_SECONDS_MAX:g} s of the home's writes. Restore its link, and let it "
+        f"catch up. If the home is gone for good, run `everwrite home move` to {region} with `--force --seal`, which "
+        "sets aside the writes that it lacks"
+    )
 
 
 def _log_election(move: Move) -> None:

@@ -4,6 +4,7 @@ Invariants:
 - A prefix is promised to one region at a time. It passes to another once the promise has expired, or by a move that
   every node has acknowledged.
 - A voter grants only the newest move that it knows, and has stored that move and the promise before it answers.
+- Where a witness votes, only a region that the home has reported to be in sync wins a poll or a candidacy.
 - A restart extends a stored promise by a full lease. Without a stored promise, the voter grants nothing for as long.
 """
 
@@ -17,6 +18,7 @@ import msgspec
 
 from everwrite.api.database import Database
 from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.in_sync import SyncReports
 from everwrite.server.requests.homes.moves import Move, Order
 
 __all__ = ["LEASE_SECONDS", "HomeGrantor", "HomeLeaseRequest", "HomeVote"]
@@ -30,17 +32,20 @@ _PROMISES: Final = b"home-lease/"
 class HomeLeaseRequest(msgspec.Struct, array_like=True, frozen=True):
     """`wanted`: the moves to the sender's region; one without a cut is a candidacy, which gets no promise.
 
-    `polled`: the moves whose home the sender would replace.
+    `polled`: the moves whose home the sender would replace. If a witness votes on any move, `region` is the
+    sender's, and `in_sync` its `SyncMeter.report`.
     """
 
     wanted: list[Move]
     polled: list[Move]
+    region: str = ""
+    in_sync: dict[str, bool] = {}
 
 
 class HomeVote(msgspec.Struct, array_like=True, frozen=True):
     """The prefixes that a voter agrees to, and the moves that have superseded others.
 
-    `members`: the data nodes of its region. `applied`: its applied vector, if the request has a candidacy.
+    `members`: the data nodes of its region. `applied`: its applied vector, for a candidacy or a `SyncMeter`.
     """
 
     members: list[str]
@@ -67,7 +72,7 @@ class HomeGrantor:
     ) -> None:
         self._trusts_store = trusts_store
         self._store, self._table, self._changed = store, table, changed
-        self._started_at = now
+        self._started_at, self._reports = now, SyncReports()
         self._promises: dict[bytes, _Promise] = {}
         self._stored: dict[bytes, Order] = {}
         # By prefix: its newest move, and since when it is known.
@@ -82,10 +87,27 @@ class HomeGrantor:
                 continue
             self.adopt(move)
             vacant = now >= self.vacant_at(now, move)
-            if vacant if move in request.polled else self._grant(now, move):
+            if move in request.polled:
+                agrees = vacant and self._reports.may_succeed(move, request.region)
+            elif move.cut is None:
+                # Its author may have been away for long since the poll.
+                agrees = self._reports.may_succeed(move, request.region) and self._grant(now, move)
+            else:
+                self._reports.note(now, move, request.in_sync)
+                agrees = self._grant(now, move)
+            if agrees:
                 granted.append(move.prefix)
-        has_candidacy = any(move.cut is None for move in request.wanted)
-        return HomeVote(list(members), granted, newer, dict(self._store.applied) if has_candidacy else {})
+        needs_applied = any(move.cut is None or move.has_witness for move in request.wanted)
+        return HomeVote(list(members), granted, newer, dict(self._store.applied) if needs_applied else {})
+
+    def stale(self) -> dict[bytes, str]:
+        """By prefix, a region that this voter would not elect, because it may lack the home's writes."""
+        return {
+            move.prefix: region
+            for move in self._table.automatic()
+            for region in move.voting_regions
+            if not self._reports.may_succeed(move, region)
+        }
 
     def adopt(self, move: Move) -> None:
         """Store the newest move of a prefix durably. Raises what writing to the store raises."""

@@ -20,6 +20,7 @@ from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.in_sync import SyncMeter
 from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, HomeLeaseRequest, HomeVote
 from everwrite.server.requests.homes.moves import Move, complete
 
@@ -39,16 +40,14 @@ STALL_SECONDS: Final = 10.0
 
 
 class Standing(NamedTuple):
-    """`reachable`: the regions that a node reaches, with its own only if that can execute writes.
+    """`reachable`: the voters that a node reaches, with its own region only if that can execute writes.
 
     `eligible`: its region may become a home. `rank`: its turn among the nodes of its region, from 0.
-    `witness`: the voter that never stands, and so has no turn.
     """
 
     reachable: Collection[str]
     eligible: bool = True
     rank: int = 0
-    witness: str = ""
 
 
 @dataclass(slots=True)
@@ -87,6 +86,8 @@ class HomeHolder:
         self._lacks: dict[bytes, tuple[object, float]] = {}
         # By region, when the first of its unanswered rounds was sent.
         self._unanswered: dict[str, float] = {}
+        # While this region has a home on which a witness votes.
+        self._meter: SyncMeter | None = None
 
     def tick(self, now: float, standing: Standing) -> Round | None:
         """The round to send now, if any. Call it every TICK_SECONDS, and after the table has changed."""
@@ -105,14 +106,34 @@ class HomeHolder:
                 (request.wanted if _is_majority(heard, move.voters) else probed).append(move)
             elif self._may_stand(move, standing) and now >= max(vacant_at, settled_at) + self._delay(move, standing):
                 request.polled.append(move)
+        successors = self._successors()
+        self._meter = (self._meter or SyncMeter(now)) if successors else None
         if not (moves := [*request.wanted, *request.polled, *probed]):
             return None
-        interval = RENEW_SECONDS if not probed and all(map(self._table.holds_lease, moves)) else TICK_SECONDS
+        if any(move.has_witness for move in moves):
+            in_sync = self._meter.report(now, successors) if self._meter else {}
+            request = replace(request, region=self._region, in_sync=in_sync)
+        is_settled = not probed and request.in_sync.keys() == successors and all(map(self._table.holds_lease, moves))
+        interval = RENEW_SECONDS if is_settled else TICK_SECONDS
         if request == self._last.request and now < self._last.sent_at + interval - TICK_SECONDS / 2:
             return None
         self._last = Round(now, request, sorted({region for move in moves for region in move.voters}))
         self._unanswered = dict.fromkeys(self._last.regions, now) | self._unanswered
+        if self._meter:
+            self._meter.sample(now, self._written())
         return self._last
+
+    def _successors(self) -> set[str]:
+        """The regions that a witness could elect in place of this one."""
+        own = (move for move in self._table.automatic() if move.has_witness and move.region == self._region)
+        return {region for move in own for region in move.voting_regions} - {self._region}
+
+    def _written(self) -> dict[int, int]:
+        """This node's positions in those of its region's logs that it can pass on."""
+        stores = {self._store.store_id}
+        if not self._table.is_sharded(self._region):
+            stores.update(self._table.stores_of(self._region))
+        return {origin: at for origin, at in self._store.applied.items() if origin >> 16 in stores}
 
     def receive(self, now: float, sent: Round, region: str, votes: Mapping[str, HomeVote]) -> None:
         """Count the votes of a region, by node. Raises what writing to the store raises."""
@@ -121,7 +142,9 @@ class HomeHolder:
             self._table.learn(newer)
             self._changed()
         applied = {node: vote.applied for node, vote in votes.items() if vote.applied and node in vote.members}
-        if applied:
+        if self._meter and sent.request.wanted and region in self._successors():
+            self._meter.confirm(region, self._certain_cut(region, votes))
+        if applied and any(move.cut is None for move in sent.request.wanted):
             cut = self._table.cut_from(region, applied, self._region)
             sent.applied = merge(sent.applied, self._table.residency.obtainable(region, cut))
         for move in (*sent.request.wanted, *sent.request.polled):
@@ -132,6 +155,17 @@ class HomeHolder:
             agreed.add(region)
             if not won_before and self._suffice(agreed, move) and self._table.newest(move.prefix) == move:
                 self._won(now, sent, move)
+
+    def _certain_cut(self, region: str, votes: Mapping[str, HomeVote]) -> dict[int, int]:
+        """The positions that a region would put into its own cut, whichever majority of its nodes voted."""
+        applied = {node: vote.applied for node, vote in votes.items() if node in vote.members}
+        majority = max((len(vote.members) for vote in votes.values()), default=0) // 2 + 1
+        if len(applied) < majority:
+            return {}
+        if self._table.is_sharded(region):
+            return self._table.cut_from(region, applied, region)
+        origins = merge({}, *applied.values())
+        return {origin: sorted(each.get(origin, 0) for each in applied.values())[-majority] for origin in origins}
 
     def _suffice(self, agreed: Collection[str], move: Move) -> bool:
         # Other sharded regions add nothing of the former home's log to the cut, so this region has to.
@@ -165,13 +199,16 @@ class HomeHolder:
         return now < self._lacks[move.prefix][1] + STALL_SECONDS
 
     def _may_stand(self, move: Move, standing: Standing) -> bool:
+        if move.has_witness and move.acknowledged and move.region == self._region:
+            # It has stalled on a planned move. With the witness it would drop the old home's backlog from the cut.
+            return False
         stores = self._table.residency.keeps(self._region, move.prefix)
         return standing.eligible and self._region in move.voters and stores
 
     def _delay(self, move: Move, standing: Standing) -> float:
         # A fenced region's keys may mix two histories, so it stands only if no other region does.
         fenced = {fence.region for fence in self._table.open_fences(move) if fence.cut is not None}
-        candidates = {*standing.reachable} & {*move.voters} - {standing.witness}
+        candidates = {*standing.reachable} & {*move.voting_regions}
         turns = sorted(candidates, key=lambda region: (region in fenced, region == move.region, region))
         delay = turns.index(self._region) * STAGGER_SECONDS + min(standing.rank, 2) * TICK_SECONDS
         return delay + (self._region in fenced) * ROUND_SECONDS

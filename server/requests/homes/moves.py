@@ -24,6 +24,7 @@ from everwrite.crdt.database_keys import (
     is_regional_id,
     without_generation,
 )
+from everwrite.server.common.settings.global_config import is_witness
 
 __all__ = [
     "Fence",
@@ -107,6 +108,16 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     def next_voters(self) -> tuple[str, ...]:
         """Its voters once it is complete."""
         return self.voters if self.intent is None else self.intent.voters
+
+    @property
+    def voting_regions(self) -> list[str]:
+        """Its `voters` without a witness."""
+        return [name for name in self.voters if not is_witness(name)]
+
+    @property
+    def has_witness(self) -> bool:
+        """Whether a witness is among its `voters`. Its name has its store id, so a replacement is another voter."""
+        return any(map(is_witness, self.voters))
 
     @property
     def is_at_own_region(self) -> bool:

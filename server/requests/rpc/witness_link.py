@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from everwrite.errors import EverwriteError, PeerError
+from everwrite.server.common.settings.global_config import WITNESS_NODE, voter
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.common.settings.witness_settings import WitnessAddress
 from everwrite.server.replication.protocol.peer import PeerAddress
@@ -37,17 +38,23 @@ class WitnessLink:
         region: Its name; empty if the cluster has no witness.
         store_id: That of its data directory when it last answered; None before.
         is_up: It answers on the current connection.
-        is_voter: The configuration has admitted this store, or admits no witness at all, so its votes on leases count.
+        stale: `HomeGrantor.stale` of its last reply.
     """
 
     def __init__(self) -> None:
         self.region = ""
         self.store_id: int | None = None
-        self.is_up = self.is_voter = False
+        self.is_up = False
+        self.stale: dict[bytes, str] = {}
         self._tls: TlsSocket | None = None
         self._numbers = itertools.count(1)
         self._calls: dict[int, trio.MemorySendChannel[Outcome]] = {}
         self._flushing = trio.Lock()
+
+    @property
+    def voter(self) -> str:
+        """Its name among the voters of documents and moves; empty before it has answered."""
+        return "" if self.store_id is None else voter(self.region, WITNESS_NODE, self.store_id)
 
     async def ask(self, kind: int, payload: bytes, seconds: float) -> Outcome:
         """Send a request, and wait at most `seconds` for the reply."""

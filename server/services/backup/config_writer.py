@@ -13,6 +13,7 @@ from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in, index_records
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.scripting.catalog import Catalog
+from everwrite.server.common.settings.global_config import region_of
 from everwrite.server.common.settings.global_settings import Settings, Value, is_internal, is_setting
 from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.requests.homes.home_table import HomeTable
@@ -109,7 +110,7 @@ def add_homes(image: Image, nodes: Nodes, target: Layout, warn: Callable[[str], 
             )
         else:
             body = {"prefix": prefix, "region": move.region}
-            absent = {*move.voters} - {*target.regions}
+            absent = {*map(region_of, move.voters)} - {*target.regions}
             if move.voters and (not absent or absent == {_witness_of(nodes)}):
                 body["failover"] = "automatic"
             elif move.voters:

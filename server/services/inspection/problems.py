@@ -242,8 +242,8 @@ PROBLEMS: Final = (
     Problem(
         "failover", "failover", described("failover_problems"),
         "an automatic home has too few voters, or no region to fail over to",
-        "restore or add a region, or choose manual failover", (Alert("FailoverImpossible", "1h"),), blocks=True,
-        in_cause=True,
+        "restore or add a region, let it catch up, or choose manual failover", (Alert("FailoverImpossible", "1h"),),
+        blocks=True, in_cause=True,
     ),
     Problem(
         "takeover", "takeover", described("takeovers"),

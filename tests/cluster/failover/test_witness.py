@@ -61,8 +61,9 @@ def state_of(cluster, region, at):
 
 def wait_voting(cluster):
     def votes():
-        found = status(cluster)["witness"]
-        return found and (found["state"], found["votes"]) == ("healthy", True)
+        found = (report := status(cluster))["witness"]
+        is_voter = found and (found["state"], found["votes"]) == ("healthy", True)
+        return is_voter and "failover" not in report["failing_checks"]
 
     eventually(votes, seconds=SECONDS, what="the witness votes")
 
@@ -216,6 +217,31 @@ def assert_it_has_seen_no_data(cluster):
         assert any(contains(each, text) for each in messages) == is_there
         assert bool(files_with(cluster.witness.folder, text)) == is_there
     assert files_with(cluster.nodes[0].folder / "data", MARKER.encode())
+
+
+@pytest.mark.soak
+def test_a_region_that_was_cut_off_takes_over_only_by_force(tmp_path):
+    def warns(region):
+        return any("r1 is not known to be within 5 s" in each for each in status(cluster, region)["problems"])
+
+    def homes(region):
+        return {each["prefix"]: each["region"] for each in cluster.get(cluster.first_up(region), "/v1/homes")}
+
+    with two_regions(tmp_path, 1) as cluster:
+        cluster.move_home("homed:", "r0", "--failover=automatic")
+        cluster.move_home("manual:", "r0")
+        assert cluster.command("r1", 0, "INCR", COUNTER) == 1
+        wait_voting(cluster)
+        with lost(cluster, "cut", "r0", "r1"):
+            assert cluster.command("r0", 0, "INCR", COUNTER) == 2
+            eventually(lambda: warns("r0") and warns("r1"), seconds=SECONDS)
+            cluster.must("home", "move", "manual:", "r1", "--force", at="r1")
+            eventually(lambda: homes("r0")["manual:"] == "r1", seconds=5, what="the witness passes the move on")
+            cluster.kill(cluster.up("r0"))
+            time.sleep(FAILOVER_SECONDS + 1)
+            assert (homes("r1")["homed:"], warns("r1")) == ("r0", True)
+            cluster.must("home", "move", "homed:", "r1", "--force", "--seal", at="r1")
+            assert cluster.command("r1", 0, "INCR", COUNTER) == 2
 
 
 @pytest.mark.soak

@@ -13,7 +13,7 @@ from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_config import WITNESS_NODE, Council, Document, Letter, Roll, voter
 from everwrite.server.common.settings.version import Release
 from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
-from everwrite.server.control.witness.messages import Poll, PollReply
+from everwrite.server.control.witness.messages import Poll, PollReply, digest_of
 from everwrite.server.control.witness.refusals import _command_size
 from everwrite.server.control.witness.voter import Witness
 from everwrite.server.replication.protocol.wire.request_kinds import CONFIG, FETCH, HEALTH
@@ -67,6 +67,7 @@ def test_polls_carry_documents_and_moves_between_regions_that_are_cut_off(store)
     poll(witness, 0.0, "b", document=first.led_by("b"), moves=[new])
     assert poll(witness, 0.0, founded=first.founded, epoch=1, moves=[old]).document == first.led_by("b")
     assert poll(witness, 0.0, founded=(9, 9), epoch=1).document is None
+    assert [poll(witness, 0.0, digest=digest_of([known])).moves for known in (old, new)] == [[new], []]
     vote = witness.vote_on_leases(10.0, HomeLeaseRequest([old], []))
     assert (vote.granted, vote.newer) == ([], [new])
     vote = witness.vote_on_leases(10.0, HomeLeaseRequest([Move(b"p", 3, 2, "b")], []))
@@ -78,6 +79,31 @@ def test_after_a_start_it_grants_nothing_for_a_lease_since_its_promise_may_be_ou
     assert Witness(store, "w", 0.0, None, len).vote_on_leases(5.0, request).granted == [b"p"]
     restarted = Witness(store, "w", 100.0, None, len)
     assert [restarted.vote_on_leases(now, request).granted for now in (104.9, 105.0)] == [[], [b"p"]]
+
+
+def test_it_elects_only_a_region_that_every_node_of_the_home_reports_in_sync(store):
+    move = Move(b"p", 1, 1, "a", {}, voters=("a", "b", voter("w", WITNESS_NODE, store.store_id)))
+
+    def elects_after(*reports):
+        witness = Witness(store, "w", 0.0, None, len)
+        for now, is_in_sync in reports:
+            witness.vote_on_leases(now, HomeLeaseRequest([move], [], "a", {"b": is_in_sync}))
+        granted = witness.vote_on_leases(60.0, HomeLeaseRequest([], [move], "b")).granted
+        assert poll(witness, 60.0).stale == ({} if granted else {b"p": "b"})
+        return bool(granted)
+
+    assert elects_after((10, True))
+    assert not elects_after(), "the report before the restart may have been superseded"
+    assert not elects_after((10, True), (11, False))
+    assert not elects_after((10, False), (10.5, True), (11, False), (11.5, True))
+    assert elects_after((10, False), (13, True))
+
+
+def test_lease_requests_are_compatible_with_those_of_release_0_5():
+    released = msgspec.defstruct("Released", [("wanted", list[Move]), ("polled", list[Move])], array_like=True)
+    moves = [Move(b"p", 1, 1, "a", {})]
+    for sent, expected in (released, HomeLeaseRequest), (HomeLeaseRequest, released):
+        assert msgspec.msgpack.decode(msgspec.msgpack.encode(sent(moves, [])), type=expected) == expected(moves, [])
 
 
 def test_it_refuses_other_and_malformed_requests(store):

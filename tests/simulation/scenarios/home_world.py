@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
+from everwrite.server.common.settings.global_config import WITNESS_NODE, voter
 from everwrite.server.control.witness.voter import Witness
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeLeaseRequest, HomeVote
@@ -24,8 +25,10 @@ from everwrite.server.requests.homes.moves import Move, Order
 
 PREFIX: Final = b"jobs:"
 FAILOVER_SECONDS: Final = 10.0
+# The bound on the lag, a lease, and the drift of clocks.
+LOSS_SECONDS_MAX: Final = 10.0
 # The first name, so that it would have the first turn in elections.
-WITNESS: Final = "W"
+WITNESS: Final = voter("W", WITNESS_NODE, 7)
 
 
 class _Store:
@@ -63,6 +66,8 @@ class Node:
         self.skew = world.rng.uniform(-0.25, 0.25)
         self.paused_until = 0.0
         self.lagging = False  # it answers requests, but gets no log
+        self.written: list[tuple[int, float]] = []  # timestamps and times of the writes under its last move
+        self._written_under: Order | None = None
         self.run = 0
         self.start()
 
@@ -107,7 +112,10 @@ class Node:
         world = self.world
         self.after(TICK_SECONDS, self._tick)
         if self.writes():
-            self.store.applied[self.store.store_id] = self.timestamp()
+            self.store.applied[self.store.store_id << 16] = self.timestamp()
+            if (order := self.table.newest(PREFIX).order) != self._written_under:
+                self.written, self._written_under = [], order
+            self.written.append((self.timestamp(), world.now))
         linked = [node for node in world.nodes if node.alive and world.passes(node, self)]
         if not self.lagging:
             source = world.rng.choice([node for node in linked if node.region != WITNESS])
@@ -122,12 +130,12 @@ class Node:
         reachable = {node.region for node in linked}
         if 2 * len(near) <= len(world.regions[self.region]):
             reachable.remove(self.region)
-        standing = Standing(reachable, rank=near.index(self), witness=WITNESS)
+        standing = Standing(reachable, rank=near.index(self))
         if (sent := self.holder.tick(self.clock(), standing)) is not None:
             for region in sent.regions:
                 votes: dict[str, HomeVote] = {}
-                for voter in world.regions[region]:
-                    world.send(self, voter, partial(self._ask, voter, sent, votes, self.run))
+                for node in world.regions[region]:
+                    world.send(self, node, partial(self._ask, node, sent, votes, self.run))
 
     def _ask(self, voter: Node, sent: Round, votes: dict[str, HomeVote], run: int) -> None:
         vote = voter.vote(sent.request)
@@ -146,7 +154,7 @@ class WitnessNode(Node):
     def start(self) -> None:
         self.alive, self.run, self.offset = True, self.run + 1, self.world.rng.uniform(-1000, 1000)
         self.store.entries, self.store.applied = dict(self.store.committed), {self.store.store_id: self.run}
-        self.witness = Witness(self.store, WITNESS, self.clock(), None, lambda _votes: None)
+        self.witness = Witness(self.store, "W", self.clock(), None, lambda _votes: None)
         self.table, self.grantor = self.witness._table, self.witness._grantor
 
     def vote(self, request: HomeLeaseRequest) -> HomeVote:
@@ -177,6 +185,7 @@ class World:
         if witness:
             self.regions[WITNESS] = [WitnessNode(self, WITNESS, 0, next(self._numbers))]
         self.nodes = [node for nodes in self.regions.values() for node in nodes]
+        self._checked: set[Order] = set()
         self._served: dict[str, Order] = {}
         self._last: str | None = None
         self._ordered = 0, 0
@@ -257,8 +266,18 @@ class World:
             # An operator's move merges late writes, also those of a home that has not heard of it.
             self._last = node.region if move.order[:2] >= self._ordered else None
             self._served[node.region] = max(move.order, self._served.get(node.region, move.order))
+            if move in self.elections and move.has_witness and move.order not in self._checked:
+                self._checked.add(move.order)
+                self._check_loss(move, where)
             lack = lack_of(node.store.applied, self._owed[move.order[:2]])
             assert lack is None, f"{where}: {node.name} lacks writes that a majority held"
+
+    def _check_loss(self, move: Move, where: str) -> None:
+        """Beside a witness, an election sets aside only the last seconds of the former home's writes."""
+        for node in self.regions[move.last_writer] if move.last_writer != move.region else ():
+            cut = (move.cut or {}).get(node.store.store_id << 16, 0)
+            lost = [at for timestamp, at in node.written if timestamp > cut]
+            assert not lost or lost[-1] - lost[0] < LOSS_SECONDS_MAX, f"{where}: a stale region was elected"
 
     def _held_by_majority(self) -> dict[int, int]:
         def median(positions: list[int]) -> int:
@@ -266,7 +285,7 @@ class World:
 
         return {
             origin: median([median([n.store.applied.get(origin, 0) for n in each]) for each in self.regions.values()])
-            for origin in (node.store.store_id for node in self.nodes)
+            for origin in (node.store.store_id << 16 for node in self.nodes)
         }
 
 

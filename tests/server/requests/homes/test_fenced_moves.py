@@ -22,7 +22,6 @@ from everwrite.server.control.database_moves.messages import Clear, States, Tran
 from everwrite.server.control.database_moves.transfers import InstanceMoves
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.requests.homes.moves import Fence, Move, begin, complete
-from everwrite.server.requests.rpc.witness_link import WitnessLink
 from tests.server.requests.homes.world import World, play
 from tests.support.stores import open_store
 
@@ -139,7 +138,7 @@ def test_an_elected_home_adopts_the_states_of_a_majority(links: list[str], compl
     store, regions = open_store(1), {node[0] for node in ("b0", *links)}
     node = SimpleNamespace(table=HomeTable(store, "b", {}), ask_region=ask, reachable=lambda: regions, data_nodes=list)
     node.table.take(move := Move(b"x", 1, 1, "b", {}, voters=("a", "b", "c"), fences=(Fence("a", 1, {}),)))
-    early = EarlyStates(store, node, node, None, None, WitnessLink())
+    early = EarlyStates(store, node, node, None, None)
     with nullcontext() if links and complete else pytest.raises(Unavailable, match="no majority"):
         assert trio.run(early.fetch, move) == {b"b0", b"c0"}
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
@@ -9,9 +11,12 @@ from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import check
+from everwrite.server.control.witness.voter import Witness
 from everwrite.server.requests.homes.database_homes import move_databases
+from everwrite.server.requests.homes.in_sync import SyncReports
 from everwrite.server.requests.rpc.rpc import Outcome
 from tests.server.requests.homes.world import KEY, World, play
+from tests.support.stores import open_store
 
 
 async def settle(world: World, seconds: int) -> None:
@@ -109,6 +114,66 @@ def test_the_voters_follow_expelled_and_added_regions_one_at_a_time() -> None:
         assert world.writers() == ["b0"]
 
     play("a0 b0 c0 d0", main)
+
+
+def connect(world: World, name: str, witness: Witness) -> None:
+    async def ask(kind: int, payload: bytes, _seconds: float) -> Outcome:
+        await trio.sleep(0.01)
+        return Outcome(witness.answer(trio.current_time(), (name[0], name), kind, payload))
+
+    link = world.nodes[name].witness
+    link.region, link.store_id, link.is_up, link.ask = "w", witness._store_id, True, ask
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cut_after_seconds", range(0, 12, 2))
+@pytest.mark.parametrize("replaced_at", ["a0", "b0"])
+def test_a_witness_and_its_replacement_never_give_two_regions_a_majority(replaced_at, cut_after_seconds) -> None:
+    async def main(world: World) -> None:
+        old, new = (Witness(open_store(number), "w", trio.current_time(), None, len) for number in (8, 9))
+        for name in world.nodes:
+            connect(world, name, old)
+        await world.nodes["a0"].mover.move(b"jobs:", "a", automatic=True)
+        await settle(world, 7)
+        assert (world.writers(), world.nodes["a0"].leases.problems()) == (["a0"], [])
+        connect(world, replaced_at, new)
+        # Otherwise the check of the lag would hide a second writer.
+        with patch.object(SyncReports, "may_succeed", return_value=True):
+            await settle(world, cut_after_seconds)
+            world.isolated = {"a"}
+            for _ in range(80):
+                await trio.sleep(0.25)
+                assert len(world.writers()) <= 1
+
+    play("a0 b0", main)
+
+
+@pytest.mark.slow
+def test_a_new_witness_becomes_a_voter_and_the_status_reports_a_stale_region() -> None:
+    async def main(world: World) -> None:
+        home = world.nodes["a0"]
+        home.witness.region = "w"
+        await home.mover.move(b"jobs:", "a", automatic=True)
+        for number in 8, 9:
+            witness = Witness(open_store(number), "w", trio.current_time(), None, len)
+            for name in world.nodes:
+                connect(world, name, witness)
+            assert "with 2 voting regions left" in home.leases.problems()[0]
+            await settle(world, 14)
+            assert (home.homes.table.newest(b"jobs:").voters, home.leases.problems()) == (
+                ("a", "b", home.witness.voter), [],
+            )  # fmt: skip
+        world.stores["a0"].system_set(b"unreplicated", b"1")
+        world.stores["a0"].commit()
+        await trio.sleep(7)
+        assert "b is not known to be within 5 s of the home's writes" in world.nodes["b0"].leases.problems()[0]
+        await settle(world, 6)
+        assert world.nodes["b0"].leases.problems() == []
+        world.kill("a0")
+        await settle(world, 10)
+        assert world.writers() == ["b0"]
+
+    play("a0 b0", main)
 
 
 def test_the_status_reports_a_home_whose_successors_are_all_drained():

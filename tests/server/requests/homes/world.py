@@ -29,6 +29,7 @@ class Node:
 
     def __init__(self, world: World, name: str) -> None:
         self.scope, self.adopts = trio.CancelScope(), True
+        self.witness = WitnessLink()
         self.servers: dict[int, Server] = {}
         store, region = world.stores[name], name[0]
         remote: Any = SimpleNamespace(servers=self.servers, ask=partial(world.ask, name))
@@ -59,7 +60,7 @@ class Node:
         )
         self.leases = LeaseAgent(
             store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
-            living=coordination.living_neighbours, tunnelled=lambda _region: False, witness=WitnessLink(),
+            living=coordination.living_neighbours, tunnelled=lambda _region: False, witness=self.witness,
         )  # fmt: skip
         self.mover = Mover(store, self.homes, node=name, electorate=self.leases.electorate, check_change=AsyncMock())
 
