@@ -59,6 +59,10 @@ def state_of(cluster, region, at):
     )
 
 
+def states(cluster):
+    return {state_of(cluster, one, at) for one, at in product(cluster.regions, repeat=2)}
+
+
 def wait_voting(cluster):
     def votes():
         found = (report := status(cluster))["witness"]
@@ -156,6 +160,8 @@ def test_homed_writes_survive_each_site_and_link(tmp_path, faults):
         cluster.move_home("homed:", home := "r0", "--failover=automatic")
         wait_voting(cluster)
         for how, *sites in faults:
+            # A region can count as degraded for 20 s after it has started.
+            eventually(lambda: states(cluster) == {"healthy"}, seconds=SECONDS, what="both regions are healthy")
             other = "r1" if home == "r0" else "r0"
             names = [{"home": home, "other": other}.get(site, site) for site in sites]
             for region in cluster.regions:
@@ -178,9 +184,7 @@ def test_homed_writes_survive_each_site_and_link(tmp_path, faults):
                         assert clients.refused == []
                         assert "witness" in status(cluster)["failing_checks"]
                     if "witness" in sites or len(sites) == 2:
-                        assert {state_of(cluster, one, at) for one, at in product(cluster.regions, repeat=2)} == {
-                            "healthy"
-                        }
+                        assert states(cluster) == {"healthy"}
                     else:
                         assert state_of(cluster, names[0], at=survivor) == "unhealthy"
                         assert_the_survivor_decides(cluster, survivor, names[0], clients)
