@@ -16,7 +16,7 @@ from everwrite.crdt.batch import encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.errors import ProtocolError
 
-__all__ = ["fuse_groups", "note_transactions", "waive_transactions"]
+__all__ = ["fuse_groups", "note_transactions", "pulled_bytes", "waive_transactions"]
 
 
 def note_transactions(Store store not None, need, dict positions not None):
@@ -30,6 +30,17 @@ def note_transactions(Store store not None, need, dict positions not None):
         store.receiver.staging.note_transactions(need.namespace_key, need.origin, positions)
     finally:
         store.unlock()
+
+
+def pulled_bytes(Store store not None):
+    """The size of the supplied states that wait for their groups, without the largest, which no group could avoid."""
+    with nogil:
+        store.lock()
+    try:
+        sizes = [len(kept[0]) for states in store.receiver.staging.kept.values() for kept in states.values()]
+    finally:
+        store.unlock()
+    return sum(sizes) - max(sizes, default=0)
 
 
 def waive_transactions(Store store not None, uint64_t origin, uint64_t timestamp):
@@ -51,6 +62,7 @@ def fuse_groups(batches, uint64_t origin, uint64_t after, uint64_t upto):
     cdef Batch batch
     cdef Reader groups
     cdef uint64_t before, reached = after
+    cdef Py_ssize_t count, searched = 0
     changes = []
     for batch in batches:
         if batch.kind != BATCH_CHANGES:
@@ -61,8 +73,9 @@ def fuse_groups(batches, uint64_t origin, uint64_t after, uint64_t upto):
         while reader_left(&groups):
             count, before = len(changes), reached
             reached = _take_group(&groups, origin, reached, changes)
-            if count and before >> 16 != reached >> 16:
-                changes[count - 1] = _with_group_end(changes[count - 1])
+            if before >> 16 != reached >> 16:
+                _mark_group_end(changes, searched, count)
+                searched = count
             if reached >= upto:
                 body = as_body([as_body(changes)])
                 return encode_batch(BATCH_CHANGES, [(origin, after, reached)], len(changes), body, compress=False)
@@ -78,14 +91,22 @@ cdef bint ends_fused_group(const Change* change) noexcept nogil:
     return False
 
 
-cdef bytes _with_group_end(bytes body):
-    """The mark is a seen dot with the timestamp 0, which has no effect on the state."""
+cdef int _mark_group_end(list changes, Py_ssize_t start, Py_ssize_t end) except -1:
+    """Mark the last of `changes[start:end]` that has an effect. A void write must stay empty."""
     cdef Change change
+    cdef Py_ssize_t i
+    for i in range(end - 1, start - 1, -1):
+        change_parse(bytes_slice(changes[i]), &change)
+        if change.parts.size and change.dot.timestamp:
+            changes[i] = _with_group_end(changes[i], change.dot.origin)
+            break
+    return 0
+
+
+cdef bytes _with_group_end(bytes body, uint64_t origin):
+    """The mark is a seen dot with the timestamp 0, which has no effect on the state."""
     cdef Buffer part
-    change_parse(bytes_slice(body), &change)
-    if change.parts.size == 0 or change.dot.timestamp == 0:
-        return body     # a void write must stay empty
-    cdef Dot nothing = Dot(change.dot.origin, 0)
+    cdef Dot nothing = Dot(origin, 0)
     buffer_init(&part)
     try:
         check(put_seen(&part, &nothing, 1))

@@ -9,6 +9,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport Head, head_decode, head_free, head_init
+from everwrite.replica.receiving.fused_groups cimport ends_fused_group
 from everwrite.storage.spool cimport spooled_slice
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
@@ -18,6 +19,9 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport check
 
 __all__ = ["edits_as_writes"]
+
+INTERMEDIATE_BYTES_MAX = 16 << 20
+"""Of the values that a fused group keeps for the places at which a point-in-time restore may cut it."""
 
 
 def edits_as_writes(bytes group not None, dict kept not None, dict values not None):
@@ -29,9 +33,11 @@ def edits_as_writes(bytes group not None, dict kept not None, dict values not No
     cdef Change change
     cdef Part part
     pieces = []     # by change: its header, the register's write as (over, value) or None, and its other parts
-    rewritten = {}  # by key and dot: the piece of an edit
+    rewritten = {}  # by key and dot: the piece of an edit, and the number of places to cut before it
+    cuts, cuts_ahead, room = 0, 0, INTERMEDIATE_BYTES_MAX
     while reader_left(&changes):
         change_parse(get_slice(&changes), &change)
+        cuts, cuts_ahead = cuts_ahead, cuts_ahead + ends_fused_group(&change)
         key, parts, write, base = slice_bytes(change.key), reader_of(change.parts), None, None
         if (key in kept or key in values) and part_next(&parts, &part) == 1:
             if part.tag == PART_REGISTER and not part.flags:
@@ -41,15 +47,18 @@ def edits_as_writes(bytes group not None, dict kept not None, dict values not No
         if base is None:
             pieces.append([slice_bytes(change.body), None, b""])
             continue
+        earlier, earlier_cuts = rewritten.pop((key, part.over.timestamp), (None, cuts))
+        if earlier_cuts != cuts and len(base) <= room:
+            earlier, base, room = None, bytearray(base), room - len(base)
         _apply_patches(base, reader_of(part.value))
         values[key], write = (change.dot, base), (part.over, base)
-        earlier = rewritten.pop((key, part.over.timestamp), None)
         if earlier is not None:
             # The group is atomic, so its last edit can stand for all. That bounds its size.
             write, earlier[1] = earlier[1], None
         header = slice_bytes(slice_of(change.body.data, change.body.size - change.parts.size))
-        rewritten[key, change.dot.timestamp] = [header, write, slice_bytes(slice_of(parts.at, reader_left(&parts)))]
-        pieces.append(rewritten[key, change.dot.timestamp])
+        piece = [header, write, slice_bytes(slice_of(parts.at, reader_left(&parts)))]
+        pieces.append(piece)
+        rewritten[key, change.dot.timestamp] = piece, cuts
     return _encode_pieces(pieces) if rewritten else group
 
 

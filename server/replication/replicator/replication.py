@@ -201,7 +201,8 @@ class Replicator:
         )  # fmt: skip
         self.recording = StateRecording(store, self.membership, path.links, self._can_record, self._unsteady)
         self.version.once_at(Release(0, 6), self.recording.enable)
-        self.version.once_at(Release(0, 6), self._log_order.enable_lookahead)
+        if (database := setup.database) is not None:
+            self.version.once_at(Release(0, 6), lambda: self._log_order.enable_lookahead(database))
         self.tenures: Tenures | None = None
         holder = Holder(identity.node, self.settings.lease_duration)
         if setup.version is not None and setup.database is not None:
@@ -698,10 +699,11 @@ class Replicator:
     def _order_links(self) -> None:
         """Keep transactions atomically visible, once the cluster has several regions."""
         own = self.identity.region
-        self._state_gate.enabled |= (ordered := any(peer.region != own for peer in self.peers))
+        # For good: any link may meet a state that an earlier one has pulled, and that waits for its transactions.
+        self._state_gate.enabled |= any(peer.region != own for peer in self.peers)
         for peer in self.peers:
             if peer.receiver is not None:
-                self._log_order.add(peer.receiver, is_local=peer.region == own, ordered=ordered)
+                self._log_order.add(peer.receiver, is_local=peer.region == own, ordered=self._state_gate.enabled)
 
     def _can_record(self) -> bool:
         return self._gateways.whole and self.region.complete and bool(self.membership.members())

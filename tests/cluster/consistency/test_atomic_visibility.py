@@ -113,3 +113,28 @@ def test_one_key_brings_the_whole_transaction_around_a_cut(cluster: Cluster, pat
         assert not any(map(sum, seen))
     finally:
         cluster.links.heal()
+
+
+@pytest.mark.soak
+def test_a_pulled_string_is_shown_with_the_later_transactions_that_it_includes(cluster: Cluster) -> None:
+    a, c = cluster.a[0], cluster.c[0]
+    run(a, ("MSET", "journal", "." * 2000, "entries", 0))
+    eventually(lambda: all(run(node, ("GET", "entries")) for node in cluster.c), seconds=20, what="c has the keys")
+    try:
+        for near, far in product([*cluster.a, *cluster.b], cluster.c):
+            cluster.links.cut(near.name, far.name)
+        run(c, ("SET", "journal", ""))
+        for _ in range(300):
+            run(a, ("MULTI",), ("APPEND", "journal", "+"), ("INCR", "entries"), ("EXEC",))
+    finally:
+        cluster.links.heal()
+
+    def has_all(node: Node) -> bool:
+        journal, entries = run(node, ("EW.CONSISTENCY", "ONE"), ("MGET", "journal", "entries"))
+        assert journal.count(b"+") == int(entries), node.name
+        return entries == b"300"
+
+    eventually(lambda: min(map(has_all, cluster.c)), seconds=30, what="c has all transactions")
+    c.background.stop(signal.SIGKILL)
+    c.start()
+    assert has_all(c)

@@ -1,7 +1,9 @@
 """Replaying a copy of a store's log to a point in time."""
 
 import random
-from contextlib import ExitStack, suppress
+import struct
+from contextlib import ExitStack, closing, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,7 +16,10 @@ from everwrite.errors import CorruptionError, NotAnIntegerError, WrongTypeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.log_archive import Replay, read_frames
 from everwrite.replica.receiving.fused_groups import fuse_groups
+from everwrite.replica.receiving.whole_writes import edits_as_writes
 from everwrite.replica.store import take_timestamp
+from tests.simulation.scenarios.transactions import run_pipeline
+from tests.support.compiled import patch_compiled
 from tests.support.sampling import seeds
 from tests.support.stores import join_state, send_changes
 
@@ -177,3 +182,30 @@ def test_a_fused_group_is_cut_between_the_groups_that_it_was_made_of(new_store):
     assert source.transaction_positions([source.key_state(b"\2k0")])[author.origin] >> 16 == START_MS + 30
     for cut_ms, value in ((11, b"1"), (20, b"1"), (21, b"2"), (31, b"3")):
         assert shown(replayed(source, new_store(), START_MS + cut_ms)) == dict.fromkeys(KEYS[:2], value)
+
+
+def test_a_fused_group_is_cut_after_a_void_write(new_store):
+    author, source = new_store(), new_store()
+    first = slow_transaction(author, START_MS + 10, b"1")
+    after = author.last_timestamp
+    header = struct.pack("<BQQQ", 0, author.origin, after + 1, 0) + as_body([b"\2void"])
+    void = decode_batch(encode_batch(CHANGES, [(author.origin, after, after + 1)], 1, as_body([as_body([header])])))
+    last = slow_transaction(author, START_MS + 20, b"2")
+    assert source.apply_batch(fuse_groups([first, void, last], author.origin, 0, author.last_timestamp)) is None
+    assert shown(replayed(source, new_store(), START_MS + 15)) == dict.fromkeys(KEYS[:2], b"1")
+
+
+@pytest.mark.parametrize(("room", "appended"), [(1 << 20, [b"1", b"12", b"123"]), (3000, [b"1", b"1", b"123"])])
+def test_edits_that_become_writes_are_cut_too_up_to_a_size(new_store, monkeypatch, room, appended):
+    patch_compiled(monkeypatch, "everwrite.replica.receiving.whole_writes.INTERMEDIATE_BYTES_MAX", room)
+    author, source, base = new_store(), new_store(), b"." * 2000
+    author.put(b"k", base)
+    node = SimpleNamespace(store=SimpleNamespace(database=author, commit=author.commit))
+    for number in (1, 2, 3):
+        author.set_time(START_MS + 10 * number)
+        run_pipeline(node, [("APPEND", "k", number)])
+    with closing(author.open_stream({}, {author.store_id})) as stream:
+        fused = decode_batch(fuse_groups([decode_batch(stream.next_batch())], author.origin, 0, author.last_timestamp))
+    group = edits_as_writes(fused.body[2:], {}, {b"\2k": (None, None)})  # without its length
+    assert source.apply_batch(encode_batch(CHANGES, fused.spans, fused.count, as_body([group]))) is None
+    assert [replayed(source, new_store(), START_MS + cut_ms)[b"k"][2000:] for cut_ms in (15, 25, 35)] == appended

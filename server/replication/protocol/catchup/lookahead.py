@@ -14,7 +14,7 @@ from everwrite.api.database import Database
 from everwrite.crdt.batch import Batch, decode_batch
 from everwrite.crdt.clock import merge
 from everwrite.crdt.need import Dependency, Joining, LaterTransactions, Need
-from everwrite.replica.receiving.fused_groups import fuse_groups, note_transactions, waive_transactions
+from everwrite.replica.receiving.fused_groups import fuse_groups, note_transactions, pulled_bytes, waive_transactions
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.reports import origin_names
 
@@ -22,6 +22,9 @@ __all__ = ["Lookahead", "Obstacle"]
 
 # Of the batches that are searched for a transaction. A group is applied in one step, which clients wait for.
 LOOKAHEAD_BYTES_MAX: Final = 4 << 20
+LOOKAHEAD_CHANGES_MAX: Final = 20_000
+# Of the pulled states that such a group may join, apart from the largest.
+PULLED_BYTES_MAX: Final = 64 << 20
 # How long a stream waits for them. Within a region, a quorum may be waiting for its acknowledgement.
 LOCAL_WAIT_MS: Final = 300
 REMOTE_WAIT_MS: Final = 5000
@@ -40,10 +43,11 @@ class Lookahead:
     """Takes one link's stream to the transactions in pulled states.
 
     If they cannot be reached, the states are joined without them, and `PartialCopies` reports that.
+    `database` is the engine behind `store`, which only the simulator wraps.
     """
 
-    def __init__(self, store: Database, link: Receiver, region: str, *, is_local: bool) -> None:
-        self._store, self._link, self._region = store, link, region
+    def __init__(self, store: Database, database: Database, link: Receiver, region: str, *, is_local: bool) -> None:
+        self._store, self._database, self._link, self._region = store, database, link, region
         self._wait_ms = LOCAL_WAIT_MS if is_local else REMOTE_WAIT_MS
         self._arriving: dict[int, int] = {}  # the transactions in the first parts of a state
         self._targets: dict[int, int] = {}  # by origin, the transaction that the stream waits for
@@ -61,7 +65,7 @@ class Lookahead:
             return
         # A leader orders its own region's transactions, and its uncommitted writes must keep their frames.
         remote = {origin for origin, (region, _) in origin_names(self._store).items() if region != self._region}
-        note_transactions(self._store, need, {origin: at for origin, at in ahead.items() if origin in remote})
+        note_transactions(self._database, need, {origin: at for origin, at in ahead.items() if origin in remote})
 
     def apply(
         self, positions: Mapping[int, int], data: bytes, backlog: Callable[[bytes], Iterable[bytes]]
@@ -76,6 +80,8 @@ class Lookahead:
         if self._link.is_pulling and not self._is_overdue():
             return Obstacle(self._until_news(), data)  # the other answers may reach further
         batches = _decode_limited(backlog(data))
+        if pulled_bytes(self._database) > PULLED_BYTES_MAX:
+            self._abandon(self._targets)
         while self._unapplied(self._targets):
             if (obstacle := self._apply_earliest(data, batches)) is not None:
                 return obstacle
@@ -89,7 +95,7 @@ class Lookahead:
         self._targets = self._unapplied(self._targets)
         for origin, timestamp in list(self._targets.items()):
             if applied.get(origin, 0) < self._abandoned.get(origin, 0):
-                waive_transactions(self._store, origin, self._targets.pop(origin))
+                waive_transactions(self._database, origin, self._targets.pop(origin))
             elif origin >> 16 not in carried and origin >> 16 not in waived:
                 return Obstacle(Dependency(origin, timestamp), data)
             elif (fused := fuse_groups(batches, origin, applied.get(origin, 0), timestamp)) is not None:
@@ -97,21 +103,29 @@ class Lookahead:
             elif self._may_arrive(batches):
                 return Obstacle(self._until_news(), data)
             else:
-                self._abandoned[origin] = self._targets.pop(origin)
-                waive_transactions(self._store, origin, timestamp)
+                self._abandon([origin])
         if not groups:
             return None
         fused = groups[min(groups, key=self._targets.__getitem__)]
         # Only this stream can bring the origins that it carries, so it must not wait for them.
         cause = self._store.apply_in_order(fused, waived | carried)
+        if isinstance(cause, Need) and self._is_overdue():
+            # Each answer can include a later transaction, which needs another pull.
+            self._abandon(self._targets)
+            return None
         if not isinstance(cause, LaterTransactions):
             return None if cause is None else Obstacle(cause, fused)
         if (further := merge(self._targets, cause.positions)) == self._targets:
             # A group has one origin. The others follow before anything is read.
             for origin, timestamp in cause.positions.items():
-                waive_transactions(self._store, origin, timestamp)
+                waive_transactions(self._database, origin, timestamp)
         self._targets = further
         return None
+
+    def _abandon(self, origins: Iterable[int]) -> None:
+        for origin in list(origins):
+            self._abandoned[origin] = self._targets.pop(origin)
+            waive_transactions(self._database, origin, self._abandoned[origin])
 
     def _unapplied(self, positions: Mapping[int, int]) -> dict[int, int]:
         applied = self._store.applied_dict()
@@ -123,7 +137,8 @@ class Lookahead:
     def _may_arrive(self, batches: list[Batch]) -> bool:
         """Whether waiting can add to these batches: the sender stops at its window."""
         has_room = self._link.unapplied_bytes < FULL_WINDOW_SHARE * self._link.settings.window_bytes
-        return has_room and sum(len(batch.body) for batch in batches) < LOOKAHEAD_BYTES_MAX and not self._is_overdue()
+        size, count = sum(len(batch.body) for batch in batches), sum(batch.count for batch in batches)
+        return has_room and _is_within_limits(size, count) and not self._is_overdue()
 
     def _until_news(self) -> Joining:
         """Waits for the last answer or, without a pull, for another batch."""
@@ -136,10 +151,15 @@ class Lookahead:
         return Joining((waits,))
 
 
+def _is_within_limits(size: int, count: int) -> bool:
+    return size < LOOKAHEAD_BYTES_MAX and count < LOOKAHEAD_CHANGES_MAX
+
+
 def _decode_limited(backlog: Iterable[bytes]) -> list[Batch]:
-    batches, size = [], 0
+    batches, size, count = [], 0, 0
     for data in backlog:
         batches.append(decode_batch(data))
-        if (size := size + len(batches[-1].body)) >= LOOKAHEAD_BYTES_MAX:
+        size, count = size + len(batches[-1].body), count + batches[-1].count
+        if not _is_within_limits(size, count):
             break
     return batches

@@ -79,7 +79,8 @@ class LogOrder:
         on_blocked: Callable[[], None],
     ) -> None:
         self.waits = self.waivers = 0
-        self._region, self._looks_ahead = region, False
+        self._region = region
+        self._database: Database | None = None  # once links look ahead
         self._store, self._backfills, self._emit, self._on_blocked = store, backfills, emit, on_blocked
         self._streams: dict[int, _Stream] = {}
         self._active: dict[int, _Stream] = {}  # blocked, or with waivers that expire
@@ -95,12 +96,12 @@ class LogOrder:
             self._streams[link.session.connection] = _Stream(link, is_local)
         if ordered and link.waived is None:
             link.waived = frozenset()
-        if ordered and self._looks_ahead and link.lookahead is None:
-            link.lookahead = Lookahead(self._store, link, self._region, is_local=is_local)
+        if ordered and self._database is not None and link.lookahead is None:
+            link.lookahead = Lookahead(self._store, self._database, link, self._region, is_local=is_local)
 
-    def enable_lookahead(self) -> None:
-        """All nodes can read fused groups from now on."""
-        self._looks_ahead = True
+    def enable_lookahead(self, database: Database) -> None:
+        """All nodes can read fused groups from now on. `database`: as for `Lookahead`."""
+        self._database = database
         for stream in self._streams.values():
             self.add(stream.link, is_local=stream.is_local, ordered=stream.link.waived is not None)
 

@@ -421,6 +421,45 @@ def test_a_pulled_transaction_beyond_the_window_is_reported_until_the_log_has_br
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_chain_of_pulls_that_reach_ever_further_does_not_stop_the_log(size: int, monkeypatch) -> None:
+    """Each pulled string includes a later transaction, which has edited another contended string."""
+    monkeypatch.setattr("everwrite.server.replication.protocol.catchup.lookahead.REMOTE_WAIT_MS", 500)
+    bank = Bank(1, size)
+    bank.tears_if_reported = True
+    a, b = bank.all[:2]
+    a.execute(*[("SET", number, "." * 2000) for number in range(40)])
+    a.call("local_write")
+    bank.reaches("b", a, 5.0)
+    began = a.db.last_timestamp
+    bank.set_delay("a", "b", 0.05)
+    for number in range(1, 40):
+        b.execute(("SET", number, "concurrent"))
+        b.call("local_write")
+        a.execute(("MULTI",), ("APPEND", number - 1, "."), ("APPEND", number, "."), ("EXEC",))
+        a.call("local_write")
+        bank.run(0.035)
+    assert all(node.db.applied[a.db.origin] > began for node in bank.of("b"))
+    bank.run_until(lambda: len({node.db.digest() for node in bank.all}) == 1, seconds=15.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["LOOKAHEAD_CHANGES_MAX", "PULLED_BYTES_MAX"])
+def test_a_transaction_beyond_the_limits_of_one_step_is_reported_instead(limit: str, monkeypatch) -> None:
+    monkeypatch.setattr(f"everwrite.server.replication.protocol.catchup.lookahead.{limit}", 10)
+    bank, a, b = edit_behind_cut(1, 1)
+    bank.tears_if_reported = True
+    a.execute(("SET", "other", "0" * 2000), ("APPEND", "other", "0"))
+    bank.run(0.1)
+    b.execute(("SET", "other", "0"))
+    fill_between_accounts(a, rounds=5)
+    a.transfer(b"x", b"y", 10)
+    bank.set_delay("a", "b", 0.02)
+    bank.reaches("b", a, 20.0)
+    assert (b.balances(), b.was_torn, b.partial(GRACE_SECONDS)) == ([-10, 10, 0, 0], True, ())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(100, 4))
 def test_transactions_that_append_to_contended_strings_are_shown_whole(seed: int, monkeypatch) -> None:
     """Region a appends a number to a journal and stores it beside it, while the others write the journals too."""

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from tests.server.services.conflicts.deliveries.histories import STEPS, History, Step, random_history
-from tests.server.services.conflicts.deliveries.world import OTHER_WAYS, log, new_world, states
+from tests.server.services.conflicts.deliveries.world import OTHER_WAYS, fused_log, log, new_world, states
 from tests.server.services.conflicts.interleavings.wire import PONG
 from tests.support.sampling import sized
 
@@ -54,6 +54,15 @@ def test_every_way_of_delivery_ends_any_number_of_fields_alike(tmp_path, count, 
     draw = Random(0)
     histories = [random_history(draw, count, "many field ttls") for _ in range(sized(60, 600))]
     assert differences(tmp_path, histories, count, meetings, "lww") == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "meetings"), list(SCHEDULES.values())[:2], ids=list(SCHEDULES)[:2])
+def test_a_log_that_is_fused_into_one_group_gives_the_same(tmp_path, count, meetings):
+    draw = Random(0)
+    histories = [random_history(draw, count) for _ in range(sized(500, 4000))]
+    fused, plain = (outcomes(tmp_path, histories, way, count, meetings) for way in (fused_log, log))
+    assert [str(each) for each, one, other in zip(histories, fused, plain, strict=True) if one != other] == []
 
 
 @pytest.mark.slow

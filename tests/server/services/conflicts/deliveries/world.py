@@ -9,7 +9,9 @@ from itertools import islice
 from pathlib import Path
 
 from everwrite.api.database import Database
+from everwrite.crdt.batch import decode_batch
 from everwrite.reconcile import Initiator, Responder
+from everwrite.replica.receiving.fused_groups import fuse_groups
 from tests.server.services.conflicts.deliveries.histories import STEP_MS, STEPS, TTLS_MS, History, Step
 from tests.server.services.conflicts.interleavings.wire import NOW_MS, case_names, encoded, run_cases
 from tests.support.regions import Region, regions
@@ -56,6 +58,15 @@ class World:
         """Replay what the receiver lacks."""
         self._set_time(self._now_ms + 1)
         send_changes(sender, receiver)
+
+    def by_fused_log(self, sender: Database, receiver: Database) -> None:
+        """Replay it as one atomic group, as after a pull. Only for two regions."""
+        self._set_time(self._now_ms + 1)
+        batches = [decode_batch(batch) for batch in sender.changes(receiver.applied)]
+        if batches:
+            fused = fuse_groups(batches, sender.origin, receiver.applied.get(sender.origin, 0), sender.last_timestamp)
+            assert fused is not None
+            receiver.apply(fused)
 
     def by_resync(self, sender: Database, receiver: Database) -> None:
         """Send the states of the keys that have changed."""
@@ -129,6 +140,11 @@ def anti_entropy(world: World, first: Database, second: Database) -> None:
 
 def log_backwards(world: World, first: Database, second: Database) -> None:
     log(world, second, first)
+
+
+def fused_log(world: World, first: Database, second: Database) -> None:
+    world.by_fused_log(first, second)
+    world.by_fused_log(second, first)
 
 
 OTHER_WAYS = (states_then_log, log_then_states, states, anti_entropy, log_backwards)
