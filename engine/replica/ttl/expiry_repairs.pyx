@@ -372,6 +372,10 @@ cdef TtlWrite wanted_ttl(Keyspace keys, TtlWrite held) noexcept nogil:
     # Another store's repair is corrected by its writer, except for a SET that the record lacks.
     if dot_compare(kept.dot, held.dot) == 0 and is_unlisted_ttl(head, held):
         return wanted
+    # This store has started a lifetime without a TTL. That must not depend on which of the two repairs is newer.
+    if has_expired and is_own(keys, restart.origin) and dot_compare(wanted.dot, restart) == 0:
+        if head_deadline(head) and not has_passed(wanted, keys.clock.now_ms()):
+            return wanted
     # If only that store's survivors have no TTL, they get this one.
     if wanted.deadline and head_deadline(head) == 0 and dot_compare(wanted.dot, newest_reset(head)) < 0:
         if is_unseen_ttl(head, wanted.dot):

@@ -155,6 +155,15 @@ THREE_REGIONS = [
         ),
         b"$1\r\n\x73\r\n:-1",
     ),
+    # Two regions repair the TTL, and one of them has started a lifetime without any.
+    (
+        "set",
+        (
+            "sadd k x / pexpire k 1000000; 0:B(pexpire k 15000) 1:C(sadd k c / pexpire k 15000) 3:B(sadd k b) "
+            "4:A(pexpire k 25000 xx) 5:A(del k)"
+        ),
+        b"b\r\n$1\r\nc\r\n:-1",
+    ),
 ]
 
 
