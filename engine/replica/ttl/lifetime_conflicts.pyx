@@ -29,7 +29,7 @@ from everwrite.replica.ttl.expiry_repairs cimport (
     Extension, SurvivorsTtl, begin_extension, checked, copied, has_own_ttl, has_unstable_updates, is_own,
     last_own_update, load_their_head, outlives, wanted_ttl,
 )
-from everwrite.replica.ttl.lapses cimport Standing, follow_lapse, may_lapse, standing_of
+from everwrite.replica.ttl.lapses cimport Lapse, Standing, find_lapse, follow_lapse, may_lapse, standing_of
 from everwrite.replica.ttl.unrecorded_conflicts cimport shows_unrecorded_end
 from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
@@ -164,18 +164,31 @@ cdef bint _may_lose_ttl(Keyspace keys, const BeforeMerge* before) noexcept nogil
     return changed and wanted_ttl(keys, before.written).deadline != head_deadline(head)
 
 
+cdef bint _brings_passed_repair(Keyspace keys, const BeforeMerge* before) noexcept nogil:
+    cdef const Head* head = &keys.head
+    return (
+        is_repaired(head) and dot_compare(head.lifetimes.repair, before.repair) != 0
+        and 0 < head_deadline(head) <= keys.clock.now_ms()
+    )
+
+
 cdef int _queue_after_merge(
     ExpiryConflicts conflicts, const BeforeMerge* before, Dot previous, Slice state
 ) noexcept with gil:
     """`previous` and `state`: for `follow_lapse`."""
     cdef Keyspace keys = conflicts.keys
+    cdef BeforeMerge relied = before[0]
     cdef SurvivorsTtl repair
+    cdef Lapse lapse
     try:
         key = copied(keys.loaded_key())
         checked(keys, keys.load(SPACE_USER, bytes_slice(key)))
-        if _may_lose_ttl(keys, before):
+        # A log brings a TTL that has passed before its repair, and a state brings both at once.
+        if _brings_passed_repair(keys, before) and (lapse := find_lapse(conflicts)) is not None and not lapse.is_over:
+            relied.written = lapse.before.ttl
+        if _may_lose_ttl(keys, &relied):
             repair = SurvivorsTtl()
-            repair.key, repair.held = key, before.written
+            repair.key, repair.held = key, relied.written
             conflicts.queue_urgent(repair)
         if state.size or may_lapse(keys, &before.own, conflicts.has_lapses):
             follow_lapse(conflicts, &before.own, previous, copied(state))

@@ -175,6 +175,16 @@ def test_three_regions_end_as_one_would(tmp_path, way):
         assert expected in shown.replace(PONG, b""), text
 
 
+@every_way
+@pytest.mark.parametrize("source", [0, 1])
+def test_live_survivors_outlast_another_regions_repair_that_has_passed(tmp_path, way, source):
+    """The logs of A and B have the delete and the short TTL in different orders."""
+    text = "nothing; 0:C(sadd k c / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000) 2:B(del k)"
+    meetings = {3: [(1, 0)], STEPS: [(source, 2)]}
+    ((shown, *_),) = outcomes(tmp_path, [History.parse("set", text)], way, 3, meetings)
+    assert b"c\r\n:-1" in shown.replace(PONG, b"")
+
+
 @pytest.mark.parametrize(
     ("steps", "shown"),
     [
