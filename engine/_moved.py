@@ -133,7 +133,8 @@ def current_path(name: str) -> str | None:
         return MOVED.get(name) or _after_split(name)
     package, dot, module = name.removeprefix(_SERVER).partition(".")
     # `commands` is now the group around the old package, and its subpackages are not old paths.
-    if package not in MOVED_PACKAGES or (package == "commands" and (module in ("", "handlers") or "." in module)):
+    is_current = package == "commands" and ("." in module or (_folder_of("server.commands") / module).is_dir())
+    if package not in MOVED_PACKAGES or is_current:
         return _after_split(name)
     path = f"{_SERVER}{MOVED_PACKAGES[package]}{dot}{module}"
     return current_path(path) or (path if importlib.util.find_spec(path) else None)

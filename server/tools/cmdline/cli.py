@@ -304,6 +304,7 @@ def serve(lab_folder: Path | None, file: Path | None, **options: Any) -> None:
 
 
 def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> None:
+    gc.disable()  # the imports make many objects, and little garbage
     import trio
 
     from everwrite.server.common.util.cadence import BeatClock
@@ -325,6 +326,7 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
             importlib.import_module("everwrite.reconcile")
     log_to_stderr()
     gc.freeze()  # a full collection would otherwise stall the event loop to traverse every module
+    gc.enable()
     try:
         trio.run(run, clock=BeatClock())
     except* EverwriteError as group:
