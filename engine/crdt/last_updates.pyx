@@ -111,7 +111,8 @@ cdef ForgottenNote* _cell_for(ForgottenNote* notes, uint64_t key_hash) noexcept 
 cdef class ForgottenUpdates:
     """By the hash of a stored key, the newest update by a client that garbage collection has left no trace of.
 
-    It covers the compactions since the store was opened, and keeps the newest notes that fit.
+    It covers the compactions since the store was opened, and keeps the newest notes that fit. Removals from a hash with
+    field TTLs never leave a trace, so their commands add a note at once.
     """
 
     def __cinit__(self):

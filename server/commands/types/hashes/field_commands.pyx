@@ -1,9 +1,10 @@
-"""TTLs and float increments of hash fields."""
+"""TTLs, deletes and float increments of hash fields."""
 
 from libc.math cimport isfinite
-from libc.stdint cimport INT32_MAX, int64_t
+from libc.stdint cimport INT32_MAX, int64_t, uint64_t
 
-from everwrite.crdt.state cimport IF_GREATER, IF_LESS, KIND_MAP, MAX_KEY
+from everwrite.crdt.last_updates cimport ForgottenUpdates
+from everwrite.crdt.state cimport IF_GREATER, IF_LESS, KIND_FIELD_TTL, KIND_MAP, MAX_KEY, head_find
 from everwrite.keys.collections cimport op_map_get, op_map_set, op_remove_elements
 from everwrite.types.hashes.field_ttls cimport op_field_deadline, op_field_expire_at
 from everwrite.types.strings.float_increments cimport FloatText, op_map_increment_float, parse_long_double
@@ -39,6 +40,33 @@ cdef enum Condition:
     IF_ANY = 2
     IF_LATER = 3
     IF_EARLIER = 4
+
+
+cdef void _note_field_removal(Store store, Slice key, uint64_t before) noexcept nogil:
+    """In a hash with field TTLs a client's removal looks like the node's own, so an import's guard needs a note."""
+    cdef uint64_t timestamp = store.keyspace.last_timestamp()
+    if timestamp != before and head_find(&store.keyspace.head, KIND_FIELD_TTL) != NULL:
+        (<ForgottenUpdates>store.maintenance.forgotten).note(key, timestamp)
+
+
+cdef int _remove_fields(Store store, Slice key, const Slice* fields, size_t count, int64_t* removed) noexcept nogil:
+    cdef uint64_t before = store.keyspace.last_timestamp()
+    cdef int status = op_remove_elements(store.keyspace, key, KIND_MAP, fields, count, removed)
+    _note_field_removal(store, key, before)
+    return status
+
+
+cdef int _persist_field(Store store, Slice key, Slice field) noexcept nogil:
+    cdef uint64_t before = store.keyspace.last_timestamp()
+    cdef int status = op_field_expire_at(store.keyspace, key, field, 0)
+    _note_field_removal(store, key, before)
+    return status
+
+
+cdef void run_hdel(Store store, Call* call) noexcept nogil:
+    cdef int64_t removed = 0
+    cdef int status = _remove_fields(store, call.args[1], call.args + 2, call.count - 2, &removed)
+    reply_count(call.reply, status, removed)
 
 
 cdef void run_hincrbyfloat(Store store, Call* call) noexcept nogil:
@@ -137,7 +165,7 @@ cdef void _expire_fields(Store store, Call* call, int64_t scale, bint relative) 
         elif not _is_met(condition, current, deadline):
             outcome = NOT_MET
         elif deadline <= now:
-            status = op_remove_elements(store.keyspace, call.args[1], KIND_MAP, &call.args[i], 1, &removed)
+            status = _remove_fields(store, call.args[1], &call.args[i], 1, &removed)
             outcome = DELETED
         else:
             status = op_field_expire_at(store.keyspace, call.args[1], call.args[i], deadline, bound)
@@ -210,7 +238,7 @@ cdef void run_hpersist(Store store, Call* call) noexcept nogil:
     for i in range(4, call.count):
         status = op_field_deadline(store.keyspace, call.args[1], call.args[i], &deadline)
         if deadline > 0:
-            status = op_field_expire_at(store.keyspace, call.args[1], call.args[i], 0)
+            status = _persist_field(store, call.args[1], call.args[i])
         if status < 0:
             _fail(call, mark, status)
             return
@@ -301,7 +329,9 @@ cdef bint _field_options(Store store, Call* call, bint sets, FieldOptions* optio
 cdef int _apply_ttl(Store store, Slice key, const Slice* field, int ttl, int64_t expiry_ms) noexcept nogil:
     cdef int64_t removed = 0
     if ttl == TTL_OVER:
-        return op_remove_elements(store.keyspace, key, KIND_MAP, field, 1, &removed)
+        return _remove_fields(store, key, field, 1, &removed)
+    if expiry_ms == 0:
+        return _persist_field(store, key, field[0])
     return op_field_expire_at(store.keyspace, key, field[0], expiry_ms)
 
 

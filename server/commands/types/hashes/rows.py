@@ -28,7 +28,7 @@ ROWS: tuple[Row, ...] = (
         syntax="key (field value)...", keys=(key(1, "RW update"),), run=_RUN, merge=merges.FIELDS, event="hset",
         depends=(rules.RESETS,)),
     Row("hdel", -3, "write fast quiet_at_zero", "@hash", "2.0.0", "Delete fields of a hash", syntax="key field...",
-        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.ADD_WINS,
+        keys=(key(1, "RW delete"),), run=Native("field_commands"), merge=merges.ADD_WINS,
         assumes=(Assumption("take", "named", first=2, when="counted"),), depends=(Dependency("write", "elements"),)),
     Row("hincrby", 4, "write denyoom fast", "@hash", "2.0.0", "Add to a counter in a hash",
         syntax="key field increment", keys=(key(1, "RW access update"),), run=_RUN, merge=merges.INCREMENTS_ADD,

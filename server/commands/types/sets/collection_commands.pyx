@@ -245,14 +245,6 @@ cdef void run_hvals(Store store, Call* call) noexcept nogil:
     _reply_elements(store, call, Kind.KIND_MAP, False, True)
 
 
-cdef void run_hdel(Store store, Call* call) noexcept nogil:
-    cdef int64_t removed = 0
-    cdef int status = op_remove_elements(
-        store.keyspace, call.args[1], Kind.KIND_MAP, call.args + 2, call.count - 2, &removed
-    )
-    reply_count(call.reply, status, removed)
-
-
 cdef void run_hexists(Store store, Call* call) noexcept nogil:
     cdef Slice value
     cdef int found = op_map_get(store.keyspace, call.args[1], call.args[2], &value)

@@ -117,6 +117,25 @@ def test_a_repeated_import_refuses_to_undo_a_write(pair, change):
     assert (pair.content(), pair.operations()) == (before, [])
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        "hdel cart tea", "hdel cart jam", "hgetdel cart fields 1 tea", "hpersist cart fields 1 jam",
+        "hgetex cart persist fields 1 jam", "hpexpireat cart 1 fields 1 tea",
+    ],
+)  # fmt: skip
+def test_a_removal_is_noticed_in_a_hash_with_field_ttls(pair, change):
+    pair.old(f"{SHOP} / hpexpireat cart {LATER} fields 1 jam")
+    pair.from_server()
+    pair.app("hdel cart absent / hgetex cart persist fields 1 tea")
+    pair.old("hset cart milk 3")
+    assert pair.from_server(verify=True).ok
+    pair.app(change)
+    pair.old("set unrelated 1")
+    with pytest.raises(ConfigError, match=r"written or deleted 1 key since .* 'cart'"):
+        pair.from_server()
+
+
 @pytest.mark.parametrize("way", ["psync", "file", "other name"])
 def test_the_refusal_counts_keys_also_in_a_dry_run_and_yields_to_overwrite(pair, way, tmp_path):
     def again(**flags):
