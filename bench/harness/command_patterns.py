@@ -16,8 +16,10 @@ from everwrite.server.commands.handlers.command_table import GROUP_OF
 
 Command = tuple[bytes | str | int | float, ...]
 
-# Plain Redis has no JSON commands; json_documents.py measures them.
-_OTHER_GROUPS = frozenset({"transactions", "scripting", "pubsub", "connection", "server", "acl", "everwrite", "json"})
+# Plain Redis has no JSON or Bloom commands; json_documents.py and bloom.py measure them.
+_OTHER_GROUPS = frozenset(
+    {"transactions", "scripting", "pubsub", "connection", "server", "acl", "everwrite", "json", "bf"}
+)
 _STRING_BYTES_PER_ELEMENT = 10
 _CHUNK = 1000
 
