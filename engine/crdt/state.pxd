@@ -6,8 +6,8 @@ elements of its collections, which are entries of their own unless they are pack
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.util.coding cimport Buffer, Slice, put_bytes, slice_of, store_u32_big
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare
+from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_u8, slice_of, store_u32_big
 from everwrite.util.fixed_point cimport fixed_t
 
 cdef extern from *:
@@ -238,30 +238,21 @@ cdef void head_free(Head* head) noexcept nogil
 cdef void head_clear(Head* head) noexcept nogil                  # keeps the arrays
 cdef int head_decode(Head* head, Slice stored) noexcept nogil    # OK, ERR_DECODE, ERR_MEMORY
 cdef int head_encode(const Head* head, Buffer* into) noexcept nogil
-cdef uint64_t head_context(const Head* head, uint64_t origin) noexcept nogil
 cdef dict head_context_dict(const Head* head)                    # origin to timestamp
 cdef Row* head_row(Head* head, uint64_t origin) noexcept nogil   # found or inserted; NULL when out of memory
 cdef ContextWalk context_walk(const Head* head, const Vector* background) noexcept nogil
 cdef bint context_next(ContextWalk* walk, Dot* dot) noexcept nogil   # by ascending origin; False: no more
-cdef const Row* rows_find(const Row* rows, size_t size, uint64_t origin) noexcept nogil
 cdef Row* rows_insert(Row** rows, size_t* size, size_t* capacity, uint64_t origin) noexcept nogil
 
-cdef bint row_live(const Row* row) noexcept nogil
 cdef bint rows_sum(const Row* rows, size_t size, wide_t* sum, Dot* newest) noexcept nogil   # any live row?
 cdef int64_t saturate(wide_t value) noexcept nogil
 cdef fixed_t row_amount(const Row* row) noexcept nogil   # the contribution of a live row
 # The live contributions plus `base`, which counts as 0 unless `parse_fixed` accepts it.
 cdef fixed_t decimal_sum(Slice base, const Row* rows, size_t size) noexcept nogil
 
-cdef const Collection* head_find(const Head* head, int kind) noexcept nogil     # NULL: never held any
 # Found or inserted; NULL when out of memory.
 cdef Collection* head_collection(Head* head, int kind) noexcept nogil
-cdef uint64_t head_count(const Head* head, int kind) noexcept nogil             # live elements
-cdef int head_live_kinds(const Head* head) noexcept nogil                       # a mask, without the string
-cdef bint head_string_live(const Head* head) noexcept nogil
 cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expiry isn't looked at
-cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil
-cdef int64_t head_deadline(const Head* head) noexcept nogil      # the effective one; 0: none
 cdef Dot head_ttl_dot(const Head* head) noexcept nogil           # the update that has set or cleared it
 cdef int head_reserve_ttls(Head* head) noexcept nogil            # OK, ERR_MEMORY
 
@@ -290,25 +281,112 @@ cdef inline bint head_is_all_packed(const Head* head) noexcept nogil:
     return head.collection_count == 1 and head.collections[0].kind == head.pack.kind
 
 
+# Every command asks these, mostly from other extensions, where a call would cost more than the answer.
+
+cdef inline bint row_live(const Row* row) noexcept nogil:
+    return row.counter > row.floor
+
+
+cdef inline const Row* rows_find(const Row* rows, size_t size, uint64_t origin) noexcept nogil:
+    cdef size_t i
+    for i in range(size):
+        if rows[i].origin >= origin:
+            return &rows[i] if rows[i].origin == origin else NULL
+    return NULL
+
+
+cdef inline uint64_t head_context(const Head* head, uint64_t origin) noexcept nogil:
+    cdef const Row* row = rows_find(head.rows, head.size, origin)
+    return 0 if row == NULL else row.context
+
+
+cdef inline const Collection* head_find(const Head* head, int kind) noexcept nogil:
+    """NULL if the key never held an element of the kind."""
+    cdef int i
+    for i in range(head.collection_count):
+        if head.collections[i].kind == kind:
+            return &head.collections[i]
+    return NULL
+
+
+cdef inline uint64_t head_count(const Head* head, int kind) noexcept nogil:
+    """The number of live elements."""
+    cdef const Collection* held = head_find(head, kind)
+    return 0 if held == NULL else held.count
+
+
+cdef inline int head_live_kinds(const Head* head) noexcept nogil:
+    """A mask, without the string."""
+    cdef int mask = 0
+    cdef int i
+    for i in range(head.collection_count):
+        if head.collections[i].count:
+            mask |= 1 << head.collections[i].kind
+    return mask
+
+
+cdef inline bint head_string_live(const Head* head) noexcept nogil:
+    cdef size_t i
+    if head.has_register and not head.tombstone:
+        return True
+    for i in range(head.size):
+        if row_live(&head.rows[i]):
+            return True
+    return head_count(head, Kind.KIND_BITS) != 0
+
+
+cdef inline int64_t head_deadline(const Head* head) noexcept nogil:
+    """The effective expiry time; 0: none."""
+    # A register written after the deadline was set has cleared it.
+    if not head.has_expiry or (head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0):
+        return 0
+    return head.deadline
+
+
+cdef inline bint head_expired(const Head* head, int64_t now_ms) noexcept nogil:
+    cdef int64_t deadline = head_deadline(head)
+    return deadline != 0 and deadline <= now_ms
+
+
+cdef inline void element_clear(Element* element) noexcept nogil:
+    element.size = 0
+    element.row_count = 0
+
+
+cdef inline bint element_has_increments(const Element* element) noexcept nogil:
+    """Whether it has increments that no floor has reset."""
+    cdef size_t i
+    for i in range(element.row_count):
+        if row_live(&element.rows[i]):
+            return True
+    return False
+
+
+cdef inline bint element_live(const Element* element) noexcept nogil:
+    return element.size != 0 or element_has_increments(element)
+
+
 cdef void element_init(Element* element) noexcept nogil
 cdef void element_free(Element* element) noexcept nogil
-cdef void element_clear(Element* element) noexcept nogil
 cdef int element_decode(Element* element, Slice stored) noexcept nogil
 cdef int element_encode(const Element* element, Buffer* into) noexcept nogil
 cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil
-cdef bint element_live(const Element* element) noexcept nogil
 cdef bint encoded_element_live(Slice stored) noexcept nogil      # also if it cannot be decoded
-cdef bint element_has_increments(const Element* element) noexcept nogil   # that no floor has reset
 
 # What a register or field shows: the text of its newest write, or base + increments as decimal text.
 # Returns 1 and *shown (borrowed from `base` or written to `scratch`, SHOWN_BYTES), or 0 when there is nothing.
 cdef int show(
     bint has_base, Dot base_dot, Slice base, const Row* rows, size_t size, char* scratch, Slice* shown
 ) noexcept nogil
-# The same of a set's element or a map's field.
-cdef int show_element(const Element* element, char* scratch, Slice* value) noexcept nogil
+# The same of an element that may have increments.
+cdef int show_counted(const Element* element, char* scratch, Slice* value) noexcept nogil
 
-cdef int put_entry_key(Buffer* into, int space, Slice key) noexcept nogil
+
+cdef inline int show_element(const Element* element, char* scratch, Slice* value) noexcept nogil:
+    if element.size == 0 or element_has_increments(element):
+        return show_counted(element, scratch, value)
+    value[0] = element.dots[element.size - 1].value
+    return 1
 
 
 cdef inline int collection_key(Buffer* into, int space, Slice key) noexcept nogil:
@@ -320,7 +398,16 @@ cdef inline int collection_key(Buffer* into, int space, Slice key) noexcept nogi
     return put_bytes(into, start, 5) | put_bytes(into, key.data, key.size)
 
 
-cdef int element_key(Buffer* into, Slice key, int kind, Slice name) noexcept nogil
+cdef inline int put_entry_key(Buffer* into, int space, Slice key) noexcept nogil:
+    into.size = 0
+    return put_u8(into, <uint8_t>space) | put_bytes(into, key.data, key.size)
+
+
+cdef inline int element_key(Buffer* into, Slice key, int kind, Slice name) noexcept nogil:
+    cdef int failed = collection_key(into, Space.SPACE_ELEMENT, key)
+    return failed | put_u8(into, <uint8_t>kind) | put_bytes(into, name.data, name.size)
+
+
 cdef int put_expiry_key(Buffer* into, int64_t deadline, Slice key) noexcept nogil
 
 cdef enum PlainHead:

@@ -45,14 +45,6 @@ cdef enum RowFlag:
 
 # ---- rows ----
 
-cdef const Row* rows_find(const Row* rows, size_t size, uint64_t origin) noexcept nogil:
-    cdef size_t i
-    for i in range(size):
-        if rows[i].origin >= origin:
-            return &rows[i] if rows[i].origin == origin else NULL
-    return NULL
-
-
 cdef Row* rows_insert(Row** rows, size_t* size, size_t* capacity, uint64_t origin) noexcept nogil:
     cdef size_t at = 0
     cdef size_t grown
@@ -68,15 +60,12 @@ cdef Row* rows_insert(Row** rows, size_t* size, size_t* capacity, uint64_t origi
             return NULL
         rows[0] = moved
         capacity[0] = grown
-    memmove(&rows[0][at + 1], &rows[0][at], (size[0] - at) * sizeof(Row))
+    if at < size[0]:
+        memmove(&rows[0][at + 1], &rows[0][at], (size[0] - at) * sizeof(Row))
     memset(&rows[0][at], 0, sizeof(Row))
     rows[0][at].origin = origin
     size[0] += 1
     return &rows[0][at]
-
-
-cdef bint row_live(const Row* row) noexcept nogil:
-    return row.counter > row.floor
 
 
 cdef bint rows_sum(const Row* rows, size_t size, wide_t* sum, Dot* newest) noexcept nogil:
@@ -252,11 +241,6 @@ cdef void head_clear(Head* head) noexcept nogil:
     head.capacity = capacity
 
 
-cdef uint64_t head_context(const Head* head, uint64_t origin) noexcept nogil:
-    cdef const Row* row = rows_find(head.rows, head.size, origin)
-    return 0 if row == NULL else row.context
-
-
 cdef dict head_context_dict(const Head* head):
     cdef size_t i
     return {head.rows[i].origin: head.rows[i].context for i in range(head.size) if head.rows[i].context}
@@ -293,14 +277,6 @@ cdef bint context_next(ContextWalk* walk, Dot* dot) noexcept nogil:
     return False
 
 
-cdef const Collection* head_find(const Head* head, int kind) noexcept nogil:
-    cdef int i
-    for i in range(head.collection_count):
-        if head.collections[i].kind == kind:
-            return &head.collections[i]
-    return NULL
-
-
 cdef int _reserve_collections(Head* head) noexcept nogil:
     if head.collections == NULL:
         head.collections = <Collection*>calloc(ELEMENT_KIND_COUNT, sizeof(Collection))
@@ -321,20 +297,6 @@ cdef Collection* head_collection(Head* head, int kind) noexcept nogil:
         head.collections[at].kind = kind
         head.collection_count += 1
     return &head.collections[at]
-
-
-cdef uint64_t head_count(const Head* head, int kind) noexcept nogil:
-    cdef const Collection* held = head_find(head, kind)
-    return 0 if held == NULL else held.count
-
-
-cdef int head_live_kinds(const Head* head) noexcept nogil:
-    cdef int mask = 0
-    cdef int i
-    for i in range(head.collection_count):
-        if head.collections[i].count:
-            mask |= 1 << head.collections[i].kind
-    return mask
 
 
 cdef Tally _get_tally(Reader* r) noexcept nogil:
@@ -546,16 +508,6 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
     return Status.ERR_MEMORY if failed else Status.OK
 
 
-cdef bint head_string_live(const Head* head) noexcept nogil:
-    cdef size_t i
-    if head.has_register and not head.tombstone:
-        return True
-    for i in range(head.size):
-        if row_live(&head.rows[i]):
-            return True
-    return head_count(head, Kind.KIND_BITS) != 0
-
-
 cdef int head_kind(const Head* head) noexcept nogil:
     """The kind that shows: of the alive ones, the one with the newest dot."""
     cdef int kind = Kind.KIND_NONE
@@ -566,6 +518,9 @@ cdef int head_kind(const Head* head) noexcept nogil:
     best.timestamp = 0
     if head.collection_count == 0:
         return Kind.KIND_STRING if head_string_live(head) else Kind.KIND_NONE
+    if head.collection_count == 1 and not head_string_live(head):
+        kind = head.collections[0].kind
+        return kind if head.collections[0].count and kind != Kind.KIND_FIELD_TTL else Kind.KIND_NONE
     if rows_sum(head.rows, head.size, &sum, &best):
         kind = Kind.KIND_STRING
     if head.has_register and not head.tombstone:
@@ -581,21 +536,9 @@ cdef int head_kind(const Head* head) noexcept nogil:
     return Kind.KIND_STRING if kind == Kind.KIND_BITS else kind
 
 
-cdef int64_t head_deadline(const Head* head) noexcept nogil:
-    # A register written after the deadline was set has cleared it.
-    if not head.has_expiry or (head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0):
-        return 0
-    return head.deadline
-
-
 cdef Dot head_ttl_dot(const Head* head) noexcept nogil:
     cdef Dot written = head_write_dot(head)
     return head.expiry_dot if head.has_expiry and dot_compare(head.expiry_dot, written) > 0 else written
-
-
-cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil:
-    cdef int64_t deadline = head_deadline(head)
-    return deadline != 0 and deadline <= now_ms
 
 
 # ---- elements ----
@@ -608,11 +551,6 @@ cdef void element_free(Element* element) noexcept nogil:
     free(element.dots)
     free(element.rows)
     memset(element, 0, sizeof(Element))
-
-
-cdef void element_clear(Element* element) noexcept nogil:
-    element.size = 0
-    element.row_count = 0
 
 
 cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil:
@@ -678,10 +616,6 @@ cdef int element_encode(const Element* element, Buffer* into) noexcept nogil:
     return Status.ERR_MEMORY if failed else Status.OK
 
 
-cdef bint element_live(const Element* element) noexcept nogil:
-    return element.size != 0 or element_has_increments(element)
-
-
 cdef bint encoded_element_live(Slice stored) noexcept nogil:
     cdef Element element
     if stored.size == 0 or stored.data[0]:
@@ -690,14 +624,6 @@ cdef bint encoded_element_live(Slice stored) noexcept nogil:
     cdef bint live = element_decode(&element, stored) < 0 or element_live(&element)
     element_free(&element)
     return live
-
-
-cdef bint element_has_increments(const Element* element) noexcept nogil:
-    cdef size_t i
-    for i in range(element.row_count):
-        if row_live(&element.rows[i]):
-            return True
-    return False
 
 
 # ---- what is shown ----
@@ -732,16 +658,6 @@ cdef int show(
 
 # ---- keys of entries ----
 
-cdef int put_entry_key(Buffer* into, int space, Slice key) noexcept nogil:
-    into.size = 0
-    return put_u8(into, <uint8_t>space) | put_bytes(into, key.data, key.size)
-
-
-cdef int element_key(Buffer* into, Slice key, int kind, Slice name) noexcept nogil:
-    cdef int failed = collection_key(into, Space.SPACE_ELEMENT, key)
-    return failed | put_u8(into, <uint8_t>kind) | put_bytes(into, name.data, name.size)
-
-
 cdef int put_expiry_key(Buffer* into, int64_t deadline, Slice key) noexcept nogil:
     cdef int shift
     cdef int failed
@@ -752,7 +668,7 @@ cdef int put_expiry_key(Buffer* into, int64_t deadline, Slice key) noexcept nogi
     return failed | put_bytes(into, key.data, key.size)
 
 
-cdef int show_element(const Element* element, char* scratch, Slice* value) noexcept nogil:
+cdef int show_counted(const Element* element, char* scratch, Slice* value) noexcept nogil:
     cdef const ElementDot* newest
     cdef Dot none
     none.origin = 0

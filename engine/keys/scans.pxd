@@ -34,6 +34,7 @@ cdef void elements_close(Keyspace keys, Elements* it) noexcept nogil
 
 # Live keys in byte order, from the first that is >= start. The lock is held from open to close.
 cdef Keys* key_scan_open(Keyspace keys, Slice start) noexcept nogil  # NULL when out of memory
+cdef int key_scan_seek(Keys* it, Slice start) noexcept nogil         # start again, forwards; OK or ERR_MEMORY
 # 1, 0 at the end, 2: see looks_max
 cdef int key_scan_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil
 cdef void key_scan_close(Keyspace keys, Keys* it) noexcept nogil

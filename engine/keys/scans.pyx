@@ -1,7 +1,7 @@
 """Iteration over elements and keys; see scans.pxd."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.stdlib cimport calloc, free
+from libc.stdlib cimport free
 
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
@@ -15,7 +15,7 @@ from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.dead_runs cimport DeadRun, dead_run_end, dead_run_extend, dead_run_init
 from everwrite.storage.walk cimport walk_free, walk_init, walk_next
-from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, empty_slice, put_bytes, slice_of
+from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, empty_slice, malloc_zeroed, put_bytes, slice_of
 from everwrite.util.status cimport Status, fault_corrupt
 
 
@@ -29,7 +29,7 @@ cdef int elements_open_from(Keyspace keys, Slice key, int kind, Slice start, Ele
     it[0] = NULL
     if status <= 0:
         return status
-    it[0] = <Elements*>calloc(1, sizeof(Elements))
+    it[0] = <Elements*>malloc_zeroed(sizeof(Elements))
     if it[0] == NULL:
         return Status.ERR_MEMORY
     element_init(&it[0].element)
@@ -71,7 +71,7 @@ cdef void elements_close(Keyspace keys, Elements* it) noexcept nogil:
 
 cdef Keys* key_scan_open(Keyspace keys, Slice start) noexcept nogil:
     cdef int failed
-    cdef Keys* it = <Keys*>calloc(1, sizeof(Keys))
+    cdef Keys* it = <Keys*>malloc_zeroed(sizeof(Keys))
     if it == NULL:
         return NULL
     head_init(&it.head)
@@ -85,6 +85,12 @@ cdef Keys* key_scan_open(Keyspace keys, Slice start) noexcept nogil:
         key_scan_close(keys, it)
         return NULL
     return it
+
+
+cdef int key_scan_seek(Keys* it, Slice start) noexcept nogil:
+    it.walk.started = it.walk.reverse = it.walk.beyond_edge = False
+    it.looked = 0
+    return put_entry_key(&it.walk.edge, SPACE_USER, start)
 
 
 cdef int key_scan_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil:

@@ -3,7 +3,7 @@
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport UINT32_MAX, int64_t, uint8_t, uint32_t, uint64_t
-from libc.stdlib cimport calloc, free
+from libc.stdlib cimport free
 
 from everwrite.storage.dead_ranges cimport RUN_MIN, DeadRange, RangeTree
 from everwrite.storage.memtable cimport (
@@ -25,7 +25,8 @@ from everwrite.storage.table_set cimport (
 from everwrite.storage.versions cimport Version
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_compare, slice_equal, slice_of,
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, malloc_zeroed, put_bytes, slice_compare, slice_equal,
+    slice_of,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.pins cimport Counted, counted_hold, counted_release, ew_exchange, ew_load
@@ -333,7 +334,7 @@ cdef class Lsm(LsmFiles):
     # ---- iterating ----
 
     cdef LsmIterator* iterator(self) noexcept nogil:
-        cdef LsmIterator* it = <LsmIterator*>calloc(1, sizeof(LsmIterator))
+        cdef LsmIterator* it = <LsmIterator*>malloc_zeroed(sizeof(LsmIterator))
         if it == NULL:
             return NULL
         buffer_init(&it.resume)

@@ -1,6 +1,6 @@
 """The merge of ordered sources."""
 
-from libc.stdlib cimport calloc, free
+from libc.stdlib cimport free
 from libc.string cimport memmove
 
 from everwrite.storage.block_cache cimport BlockCache
@@ -23,13 +23,7 @@ from everwrite.storage.table_cursor cimport (
 )
 from everwrite.storage.table_set cimport SearchKey, TableRun, TableSet, is_trimmed, search_key_init, table_run_rank
 from everwrite.util.coding cimport (
-    Slice,
-    buffer_free,
-    buffer_init,
-    buffer_slice,
-    put_bytes,
-    slice_compare,
-    slice_equal,
+    Slice, buffer_free, buffer_init, buffer_slice, malloc_zeroed, put_bytes, slice_compare, slice_equal,
 )
 from everwrite.util.key_order cimport key_head
 from everwrite.util.status cimport Status
@@ -43,8 +37,8 @@ cdef int merge_init(Merge* m, size_t capacity) noexcept nogil:
     m.live = 0
     m.backwards = False
     buffer_init(&m.turn)
-    m.sources = <Source*>calloc(capacity + 1, sizeof(Source))
-    m.order = <Source**>calloc(capacity + 1, sizeof(void*))
+    m.sources = <Source*>malloc_zeroed((capacity + 1) * sizeof(Source))
+    m.order = <Source**>malloc_zeroed((capacity + 1) * sizeof(void*))
     if m.sources == NULL or m.order == NULL:
         merge_free(m)
         return Status.ERR_MEMORY

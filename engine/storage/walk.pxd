@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t
 from libc.string cimport memcmp
 
 from everwrite.storage.lsm cimport UNFILTERED, Lsm, LsmIterator
-from everwrite.storage.sorted_run cimport RunRecord
+from everwrite.storage.sorted_run cimport RunRecord, run_read
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_equal, slice_of,
 )
@@ -66,6 +66,10 @@ cdef inline int walk_next(Walk* walk, Lsm lsm, Slice* rest) noexcept nogil:
     cdef Slice stored
     cdef int status
     cdef bint on = walk.started
+    if walk.in_run and on and not (walk.reverse or walk.prefix.size):
+        status = run_read(buffer_slice(&walk.run), walk.record.end, &walk.record)
+        rest[0] = walk.record.name
+        return status
     if walk.in_run:
         return walk_next_in_run(walk, rest)
     if not on:

@@ -14,6 +14,7 @@ cdef extern from *:
     #ifndef EW_CODING
     #define EW_CODING
     #include <stdint.h>
+    #include <stdlib.h>
     #include <string.h>
     #if defined(__BYTE_ORDER__) && __BYTE_ORDER__ == __ORDER_BIG_ENDIAN__
       #define EW_LITTLE(bits, value) __builtin_bswap##bits(value)
@@ -25,8 +26,15 @@ cdef extern from *:
     static inline void ew_store_u64(uint8_t* at, uint64_t v) { v = EW_LITTLE(64, v); memcpy(at, &v, 8); }
     static inline uint32_t ew_load_u32(const uint8_t* at) { uint32_t v; memcpy(&v, at, 4); return EW_LITTLE(32, v); }
     static inline uint64_t ew_load_u64(const uint8_t* at) { uint64_t v; memcpy(&v, at, 8); return EW_LITTLE(64, v); }
+    /* calloc bypasses glibc's per-thread cache. The barrier keeps the compiler from turning this into it. */
+    static inline void* ew_malloc_zeroed(size_t size) {
+        void* at = malloc(size);
+        __asm__ volatile("" : "+r"(at));
+        return at == NULL ? NULL : memset(at, 0, size);
+    }
     #endif
     """
+    void* malloc_zeroed "ew_malloc_zeroed"(size_t size) noexcept nogil     # for small, short-lived objects
     void store_u32 "ew_store_u32"(uint8_t* at, uint32_t value) noexcept nogil
     void store_u64 "ew_store_u64"(uint8_t* at, uint64_t value) noexcept nogil
     uint32_t load_u32 "ew_load_u32"(const uint8_t* at) noexcept nogil

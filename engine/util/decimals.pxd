@@ -32,6 +32,12 @@ cdef inline size_t write_decimal(uint8_t* at, int64_t value) noexcept nogil:
     cdef size_t used = 0
     cdef size_t written = 0
     cdef uint64_t left = <uint64_t>value
+    if left < 10:
+        at[0] = <uint8_t>(c'0' + left)
+        return 1
+    if left < 100:
+        at[0], at[1] = <uint8_t>(c'0' + left // 10), <uint8_t>(c'0' + left % 10)
+        return 2
     if value < 0:
         at[0] = c'-'
         written = 1

@@ -1,7 +1,7 @@
 """Sequences; see sequences.pxd."""
 
 from libc.stdint cimport int64_t, uint64_t
-from libc.stdlib cimport calloc, free
+from libc.stdlib cimport free
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.element_cursor cimport walk_element
@@ -13,7 +13,9 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, malloc_zeroed, put_bytes, put_u8, slice_of,
+)
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 from everwrite.crdt.positions import renumbering
@@ -48,7 +50,7 @@ cdef class Sequences:
     cdef int _items_start(self, bint reverse, const Slice* edge, bint beyond, Items** it) noexcept nogil:
         """A walk along the loaded key's items."""
         cdef int failed
-        it[0] = <Items*>calloc(1, sizeof(Items))
+        it[0] = <Items*>malloc_zeroed(sizeof(Items))
         if it[0] == NULL:
             return Status.ERR_MEMORY
         element_init(&it[0].element)

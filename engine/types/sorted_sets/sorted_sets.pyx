@@ -2,7 +2,7 @@
 
 from libc.math cimport INFINITY, isfinite, isnan, nextafter
 from libc.stdint cimport SIZE_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
-from libc.stdlib cimport calloc, free
+from libc.stdlib cimport free
 from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
@@ -22,7 +22,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key, order_place
 from everwrite.keys.ranks cimport NEAR, rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_next, walk_prepare
-from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, put_bytes, slice_compare, slice_of
+from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, malloc_zeroed, put_bytes, slice_compare, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 
@@ -261,7 +261,7 @@ cdef int members_open(
     it[0] = NULL
     if status <= 0:
         return status
-    it[0] = <Members*>calloc(1, sizeof(Members))
+    it[0] = <Members*>malloc_zeroed(sizeof(Members))
     if it[0] == NULL:
         return Status.ERR_MEMORY
     walk_prepare(&it[0].walk)
