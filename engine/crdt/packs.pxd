@@ -6,9 +6,10 @@ the difference of their timestamp.
 
 from libc.stdint cimport uint8_t
 
+from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport PACK_HEADER, Element, Pack
 from everwrite.storage.sorted_run cimport RunRecord
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_slice, put_u8, put_u64, put_varint
 
 cdef enum:
     PACK_BYTES_MAX = 3072       # every update of the key copies the pack
@@ -16,6 +17,15 @@ cdef enum:
 
 cdef inline bint pack_may_have_rows(Slice pack) noexcept nogil:
     return pack.size != 0 and pack.data[PACK_HEADER - 1] != 0
+
+
+cdef inline int pack_append(Buffer* pack, Dot dot, Slice name, Slice value) noexcept nogil:
+    """Append the greatest name to a pack that is empty, or holds only writes with this dot. OK or ERR_MEMORY."""
+    if pack.size == 0 and (put_u64(pack, dot.origin) or put_u64(pack, dot.timestamp) or put_u8(pack, 0)):
+        return -1
+    return put_slice(pack, name) or put_varint(pack, 1 + value.size) or put_u8(pack, 1) or put_bytes(
+        pack, value.data, value.size
+    )
 
 
 # As `run_find`. Searches in ascending order continue from each other.

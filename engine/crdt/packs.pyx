@@ -30,8 +30,12 @@ cdef int pack_decode(const uint8_t* header, Slice value, Element* element) noexc
     value = slice_of(r.at, reader_left(&r))
     if form == 0:
         return Status.ERR_DECODE if r.failed else element_decode(element, value)
+    cdef Dot dot = Dot(load_u64(header), load_u64(header + 8) + form - 1)
     element_clear(element)
-    return element_add_dot(element, Dot(load_u64(header), load_u64(header + 8) + form - 1), value)
+    if element.capacity == 0:
+        return element_add_dot(element, dot, value)
+    element.dots[0].dot, element.dots[0].value, element.size = dot, value, 1
+    return Status.OK
 
 
 cdef bint _uses_base(Slice pack) noexcept nogil:

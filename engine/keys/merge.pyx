@@ -38,7 +38,7 @@ from everwrite.keys.freeing cimport defer_resets
 from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
-from everwrite.keys.packing cimport choose_packing, own_pack
+from everwrite.keys.packing cimport choose_packing, fill_pack, own_pack
 from everwrite.keys.races.order_checks cimport check_element_order, check_order
 from everwrite.keys.races.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.races.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
@@ -313,8 +313,10 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = 0
             if first_element and part.floor_count and not part.flags:
                 status = defer_resets(keys, part.kind, start, &r, change.dot)
-            first_element = False
             choose_packing(keys, part.kind, change.parts.size)
+            if first_element and status == 0 and part.kind == keys.head.pack.kind and keys.head.pack.bytes.size == 0:
+                status = _fill_new_pack(keys, change, start, &r)
+            first_element = False
             if part.kind != keys.head.pack.kind and ahead.at <= r.at and reader_left(&r) >= PREFETCHED_BYTES_MIN:
                 ahead = _prefetch_elements(keys, r)
             status = status or _delta_element(keys, change, &part, &seen)
@@ -327,6 +329,17 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = _delta_replacement(keys, change, &part)
         if status < 0:
             return status
+
+
+cdef int _fill_new_pack(Keyspace keys, const Change* change, const uint8_t* first, Reader* parts) noexcept nogil:
+    """`fill_pack` with the parts from `first` on. 1: `parts` stands behind those that are merged; 0: none is."""
+    cdef Reader r = Reader(first, parts.end, False)
+    if is_defeated(&keys.head, change) or (keys.assumptions is not None and change.dot.origin != keys.own_origin):
+        return 0
+    cdef int count = fill_pack(keys, change.dot, &r)
+    if count > 0:
+        parts[0] = r
+    return min(count, 1)
 
 
 cdef int _delta_lifetimes(Keyspace keys, Slice stored, DeltaTtls* ttls) noexcept nogil:

@@ -3,15 +3,17 @@
 from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcpy
 
-from everwrite.crdt.digest cimport no_sum
+from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Part, part_next
+from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.digest cimport element_item, no_sum, sum_add
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.packs cimport PACK_BYTES_MAX, pack_encode, pack_find, pack_may_have_rows
+from everwrite.crdt.packs cimport PACK_BYTES_MAX, pack_append, pack_encode, pack_find, pack_may_have_rows
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
-    KIND_NONE, PACK_HEADER, Collection, Element, Pack, element_encode, element_free, element_init, element_key,
-    element_live, head_count, head_find, head_is_all_packed,
+    KIND_NONE, PACK_HEADER, Collection, Element, ElementDot, Pack, element_encode, element_free, element_init,
+    element_key, element_live, head_collection, head_context, head_count, head_find, head_is_all_packed,
 )
 from everwrite.keys.freeing cimport clear_covers_context
 from everwrite.keys.keyspace cimport Keyspace
@@ -19,7 +21,7 @@ from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.sizes cimport element_bytes
 from everwrite.storage.sorted_run cimport RunRecord, run_remove, run_replace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, put_bytes
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, empty_slice, put_bytes, slice_compare
 from everwrite.util.status cimport Status
 
 cdef enum:
@@ -48,6 +50,44 @@ cdef void choose_packing(Keyspace keys, int kind, size_t size) noexcept nogil:
     # The count leaves out elements that are only the floors of their counters.
     if (held == NULL or not (held.count or held.levels or TRAITS[kind].counters)) and TRAITS[kind].packed_max:
         _start_pack(keys, kind)
+
+
+cdef int fill_pack(Keyspace keys, Dot dot, Reader* parts) noexcept nogil:
+    cdef int kind = keys.head.pack.kind, count = 0
+    cdef Reader ahead = parts[0]
+    cdef Part part
+    cdef Slice last = empty_slice()
+    cdef ElementDot write = ElementDot(dot, empty_slice())
+    cdef Element element = Element(&write, 1, 1, NULL, 0, 0)
+    if not TRAITS[kind].named or keys.sizes.wanted:
+        return 0
+    if head_context(&keys.head, dot.origin) >= dot.timestamp or not (
+        keys.head.collection_count == 0 or head_is_all_packed(&keys.head)
+    ):
+        return 0
+    while count < TRAITS[kind].packed_max and part_next(&ahead, &part) == 1:
+        if part.tag != PART_ELEMENT or part.kind != kind or part.flags != ELEMENT_WRITE:
+            break
+        if part.dot_count or part.floor_count or (count and slice_compare(last, part.name) >= 0):
+            break
+        if (keys.pack.size or PACK_HEADER) + RECORD_LENGTHS_MAX + part.name.size + part.value.size >= keys.pack_bytes:
+            break
+        if pack_append(&keys.pack, dot, part.name, part.value):
+            return Status.ERR_MEMORY
+        write.value, last = part.value, part.name
+        sum_add(&keys.head.sum, element_item(&element, kind, part.name))
+        parts[0] = ahead
+        count += 1
+    if count == 0:
+        return 0
+    cdef Collection* held = head_collection(&keys.head, kind)
+    if held == NULL:
+        return Status.ERR_MEMORY
+    held.count += count
+    if dot_compare(dot, held.newest) > 0:
+        held.newest = dot
+    keys.head.pack.bytes = buffer_slice(&keys.pack)
+    return count
 
 
 cdef int store_element(Keyspace keys, int kind, bint grows) noexcept nogil:

@@ -15,7 +15,7 @@ from everwrite.util.status cimport Status
 cdef class HashType(DataType):
     """An element is a field."""
 
-    name, event_name, unit, packed_max = "map", "hash", "fields", 64
+    name, event_name, unit, packed_max = "map", "hash", "fields", 128
     traits = "counters decimal expiring named coalesced large listed"
     rule = "map: per field, the newest write that no remove has seen, plus its increments"
 

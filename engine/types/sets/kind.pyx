@@ -10,7 +10,7 @@ from everwrite.util.coding cimport Slice
 cdef class SetType(DataType):
     """An element is a member, and its writes are empty."""
 
-    name, traits, value_bytes, packed_max = "set", "named coalesced large listed", 0, 64
+    name, traits, value_bytes, packed_max = "set", "named coalesced large listed", 0, 128
     rule = "add-wins set: an element stays unless a remove has seen its add"
 
     cdef int64_t footprint(self, const Element* element, Slice name) noexcept nogil:

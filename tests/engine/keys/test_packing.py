@@ -38,7 +38,7 @@ def test_a_small_collection_is_one_entry_also_after_a_state_transfer(kind):
 
 
 @pytest.mark.parametrize(
-    ("fitting", "extra"), [(names(64), b"more"), ([bytes(3000)], bytes(100))], ids=["count", "size"]
+    ("fitting", "extra"), [(names(128), b"more"), ([bytes(3000)], bytes(100))], ids=["count", "size"]
 )
 def test_a_set_spills_at_its_limit_and_is_packed_again_once_empty(fitting, extra):
     with open_store(1) as db:
@@ -52,9 +52,24 @@ def test_a_set_spills_at_its_limit_and_is_packed_again_once_empty(fitting, extra
         assert entries(db) == 1
 
 
+@pytest.mark.parametrize("count", [1, 2, 128, 129, 200])
+@pytest.mark.parametrize("value_bytes", [0, 20, 127, 3100])
+@pytest.mark.parametrize("order", [sorted, list, lambda each: [*sorted(each), each[0]]], ids=["up", "mixed", "twice"])
+def test_a_hash_that_one_change_creates_has_the_state_of_an_unpacked_one(count, value_bytes, order):
+    fields = dict.fromkeys(names(count), bytes(value_bytes))
+    with open_store(1) as db, open_store(2, pack_bytes=0) as plain, open_store(3) as packed:
+        db.set(b"set").add(*order(names(count)))
+        db.map(b"hash").set({name: fields[name] for name in order(names(count))})
+        exchange(db, plain, packed)
+        assert db.digest() == plain.digest() == packed.digest()
+        for key in b"\x02set", b"\x02hash":
+            assert db.key_state(key) == plain.key_state(key) == packed.key_state(key)
+        assert (dict(db.map(b"hash")), len(db.set(b"set"))) == (fields, count)
+
+
 def test_a_spilled_hash_keeps_its_floors_and_is_packed_again_after_garbage_collection():
     with open_store(1) as db, open_store(2) as other:
-        db.map(b"k").set(dict.fromkeys(names(65), b"v"))
+        db.map(b"k").set(dict.fromkeys(names(129), b"v"))
         other.map(b"k").increment(b"n", 5)
         exchange(db, other)
         del db[b"k"]
