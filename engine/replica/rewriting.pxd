@@ -30,5 +30,7 @@ cdef int op_read_content(Store store, Slice key, bint siblings, Content* content
 # Make the key show `content.kind`, and add the elements that it lacks. Other elements of that kind stay, and so does
 # the TTL unless `content` has one. 1; 0 if neither has an element; ERR_DECODE for an element that the kind cannot have.
 cdef int op_add_content(Store store, Slice key, Content* content) noexcept nogil
+# Write `content` to a key that has no live element. The caller vouches for its elements: they are valid and distinct.
+cdef int op_create(Store store, Slice key, Content* content) noexcept nogil
 # Replace `target`, another key than `source`, by the content of `source`. 1, or 0 if there is no source.
 cdef int op_copy(Store store, Slice source, Slice target) noexcept nogil

@@ -142,6 +142,11 @@ cdef int op_add_content(Store store, Slice key, Content* content) noexcept nogil
     return status if status <= 0 else _write_expiry(store.keyspace, key, content)
 
 
+cdef int op_create(Store store, Slice key, Content* content) noexcept nogil:
+    cdef int status = _write_content(store, key, content, True)
+    return status if status <= 0 else _write_expiry(store.keyspace, key, content)
+
+
 cdef int _write_expiry(Keyspace keys, Slice key, const Content* content) noexcept nogil:
     cdef int status = op_expire_at(keys, key, content.expiry_ms) if content.expiry_ms else 0
     return status if status < 0 else 1

@@ -1,11 +1,12 @@
-"""The checksum, the decompression, the strings and the listpacks of RDB data, which touch every byte."""
+"""The kernels of RDB data, and their Python bindings; see kernels.pxd."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcpy
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 
-from everwrite.util.coding cimport load_u32, load_u64
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Reader, Slice, load_u32, load_u64, reader_left, reader_of, slice_of
 from everwrite.util.decimals cimport write_decimal
 
 from everwrite.server.commands.rdb.values import RdbError
@@ -34,8 +35,12 @@ _fill_table()
 
 def crc64(bytes data not None, uint64_t crc=0):
     """The CRC-64 (Jones polynomial, reflected) of `data`, continued from `crc`."""
-    cdef const uint8_t* at = <const uint8_t*>PyBytes_AS_STRING(data)
-    cdef const uint8_t* end = at + len(data)
+    return crc64_of(bytes_slice(data), crc)
+
+
+cdef uint64_t crc64_of(Slice data, uint64_t crc) noexcept nogil:
+    cdef const uint8_t* at = data.data
+    cdef const uint8_t* end = at + data.size
     while end - at >= 8:
         crc ^= load_u64(at)
         crc = (
@@ -53,9 +58,14 @@ def crc64(bytes data not None, uint64_t crc=0):
 def lzf_decompress(bytes data not None, Py_ssize_t size):
     """The `size` bytes that LZF has compressed to `data`. Raises RdbError if `data` is malformed."""
     cdef bytes result = PyBytes_FromStringAndSize(NULL, size)
-    cdef const uint8_t* source = <const uint8_t*>PyBytes_AS_STRING(data)
-    cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(result)
-    cdef Py_ssize_t end = len(data), at = 0, done = 0, length, distance, i
+    if not lzf_expand(bytes_slice(data), <uint8_t*>PyBytes_AS_STRING(result), size):
+        raise RdbError("a compressed string is malformed")
+    return result
+
+
+cdef bint lzf_expand(Slice data, uint8_t* out, size_t size) noexcept nogil:
+    cdef const uint8_t* source = data.data
+    cdef size_t end = data.size, at = 0, done = 0, length, distance, i
     cdef int control
     while at < end:
         control = source[at]
@@ -63,13 +73,13 @@ def lzf_decompress(bytes data not None, Py_ssize_t size):
         if control < 32:
             length = control + 1
             if length > end - at or length > size - done:
-                raise RdbError("a compressed string is malformed")
+                return False
             memcpy(out + done, source + at, length)
             at += length
         else:
             length = control >> 5
-            if end - at < 1 + (length == 7):
-                raise RdbError("a compressed string is malformed")
+            if end - at < <size_t>(1 + (length == 7)):
+                return False
             if length == 7:
                 length += source[at]
                 at += 1
@@ -77,18 +87,15 @@ def lzf_decompress(bytes data not None, Py_ssize_t size):
             distance = ((control & 31) << 8 | source[at]) + 1
             at += 1
             if distance > done or length > size - done:
-                raise RdbError("a compressed string is malformed")
+                return False
             # The ranges may overlap.
             for i in range(done, done + length):
                 out[i] = out[i - distance]
         done += length
-    if done != size:
-        raise RdbError("a compressed string is malformed")
-    return result
+    return done == size
 
 
-cdef Py_ssize_t _store_rdb_length(uint8_t* into, uint64_t number) noexcept:
-    """Write a number in the length encoding, and return its size: at most 9 bytes."""
+cdef size_t store_rdb_length(uint8_t* into, uint64_t number) noexcept nogil:
     cdef int size = 1 if number >> 6 == 0 else 2 if number >> 14 == 0 else 5 if number >> 32 == 0 else 9
     cdef int i
     for i in range(size - 1, 0, -1):
@@ -100,68 +107,81 @@ cdef Py_ssize_t _store_rdb_length(uint8_t* into, uint64_t number) noexcept:
 
 def encode_length(uint64_t number):
     """An unsigned 64-bit number in the length encoding."""
-    cdef uint8_t encoded[9]
-    return PyBytes_FromStringAndSize(<const char*>encoded, _store_rdb_length(encoded, number))
+    cdef uint8_t encoded[RDB_LENGTH_BYTES_MAX]
+    return PyBytes_FromStringAndSize(<const char*>encoded, store_rdb_length(encoded, number))
 
 
 def encode_strings(tuple strings not None):
     """Uncompressed strings, one after the other. Raises TypeError unless all are bytes."""
-    cdef uint8_t length[9]
+    cdef uint8_t length[RDB_LENGTH_BYTES_MAX]
     cdef bytes string
     cdef Py_ssize_t size = 0
     for string in strings:
-        size += _store_rdb_length(length, len(string)) + len(string)
+        size += store_rdb_length(length, len(string)) + len(string)
     cdef bytes result = PyBytes_FromStringAndSize(NULL, size)
     cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(result)
     for string in strings:
-        out += _store_rdb_length(out, len(string))
+        out += store_rdb_length(out, len(string))
         memcpy(out, PyBytes_AS_STRING(string), len(string))
         out += len(string)
     return result
 
 
-cdef inline int64_t _signed(uint64_t number, int bits) noexcept:
+cdef inline int64_t _signed(uint64_t number, int bits) noexcept nogil:
     return <int64_t>(number << (64 - bits)) >> (64 - bits)
 
 
-cdef bytes _decimal(int64_t number):
-    cdef uint8_t digits[32]
-    return PyBytes_FromStringAndSize(<const char*>digits, write_decimal(digits, number))
+cdef bint listpack_open(Slice data, Reader* entries) noexcept nogil:
+    if data.size < 7 or load_u32(data.data) != data.size:
+        return False
+    entries[0] = reader_of(slice_of(data.data + 6, data.size - 6))
+    return True
+
+
+cdef int listpack_next(Reader* entries, uint8_t* digits, Slice* item) noexcept nogil:
+    cdef size_t left = reader_left(entries), head, size, i
+    cdef uint64_t number = 0
+    if left == 0:
+        return ListpackStep.LISTPACK_CUT_SHORT
+    cdef int first = entries.at[0]
+    if first > 0xF4:
+        return ListpackStep.LISTPACK_END if first == 0xFF else ListpackStep.LISTPACK_UNKNOWN
+    head = 1 if first < 0xC0 else 2 if first < 0xF0 else 5 if first == 0xF0 else 9 if first == 0xF4 else first - 238
+    if head > left:
+        return ListpackStep.LISTPACK_CUT_SHORT
+    for i in range(1, head):
+        number |= <uint64_t>entries.at[i] << 8 * (i - 1)
+    size = head
+    if first < 0x80:
+        item[0] = slice_of(digits, write_decimal(digits, first))
+    elif 0xC0 <= first < 0xE0:
+        item[0] = slice_of(digits, write_decimal(digits, _signed((first & 31) << 8 | number, 13)))
+    elif first > 0xF0:
+        item[0] = slice_of(digits, write_decimal(digits, _signed(number, 8 * (head - 1))))
+    else:
+        size += first & 63 if first < 0xC0 else (first & 15) << 8 | number
+        item[0] = slice_of(entries.at + head, size - head)
+    # The entry's size follows it, in groups of seven bits.
+    size += 1 + (size > 127) + (size >= 16383) + (size >= 2097151) + (size >= 268435455)
+    if size > left:
+        return ListpackStep.LISTPACK_CUT_SHORT
+    entries.at += size
+    return ListpackStep.LISTPACK_ITEM
 
 
 def listpack_items(bytes data not None, Py_ssize_t items_max):
     """The items of a listpack, with integers as decimal text; at most `items_max` + 1 of them. Raises RdbError."""
-    cdef const uint8_t* source = <const uint8_t*>PyBytes_AS_STRING(data)
-    cdef Py_ssize_t end = len(data), at = 6, head, size, i
-    cdef uint64_t number
-    cdef int first
+    cdef uint8_t digits[RDB_DIGITS_MAX]
+    cdef Reader entries
+    cdef Slice item
+    cdef int step
     cdef list items = []
-    if end < 7 or load_u32(source) != end:
+    if not listpack_open(bytes_slice(data), &entries):
         raise RdbError("a packed container has the wrong length")
-    while at < end and source[at] != 0xFF and len(items) <= items_max:
-        first = source[at]
-        if first > 0xF4:
+    while len(items) <= items_max and (step := listpack_next(&entries, digits, &item)) != ListpackStep.LISTPACK_END:
+        if step == ListpackStep.LISTPACK_UNKNOWN:
             raise RdbError("a listpack has an unknown entry")
-        head = 1 if first < 0xC0 else 2 if first < 0xF0 else 5 if first == 0xF0 else 9 if first == 0xF4 else first - 238
-        if head > end - at:
-            break
-        number = 0
-        for i in range(head - 1, 0, -1):
-            number = number << 8 | source[at + i]
-        size = head
-        if first < 0x80:
-            items.append(_decimal(first))
-        elif 0xC0 <= first < 0xE0:
-            items.append(_decimal(_signed((first & 31) << 8 | number, 13)))
-        elif first > 0xF0:
-            items.append(_decimal(_signed(number, 8 * (head - 1))))
-        else:
-            size += first & 63 if first < 0xC0 else (first & 15) << 8 | number
-            if size > end - at:
-                break
-            items.append(PyBytes_FromStringAndSize(<const char*>source + at + head, size - head))
-        # The entry's size follows it, in groups of seven bits.
-        at += size + 1 + (size > 127) + (size >= 16383) + (size >= 2097151) + (size >= 268435455)
-    if len(items) <= items_max and (at >= end or source[at] != 0xFF):
-        raise RdbError("the data ends within a value")
+        if step == ListpackStep.LISTPACK_CUT_SHORT:
+            raise RdbError("the data ends within a value")
+        items.append(slice_bytes(item))
     return items
