@@ -446,8 +446,12 @@ def system_set(Store store not None, bytes name not None, bytes value not None, 
     store.committer.settle(status, committed)
 
 
-def system_items(Store store not None, bytes prefix=b""):
-    """All system registers whose name begins with `prefix`, as a list of (name, value)."""
+def system_items(Store store not None, bytes prefix=b"", *, bint with_empty=True):
+    """All system registers whose name begins with `prefix`, as a list of (name, value).
+
+    A register cannot be deleted, so an empty one stands for a removed entry. Without `with_empty`, those are left out,
+    and runs of them cost nothing.
+    """
     cdef LsmIterator* it = NULL
     cdef Head head
     cdef Slice stored
@@ -464,14 +468,15 @@ def system_items(Store store not None, bytes prefix=b""):
         if it == NULL:
             raise MemoryError("out of memory for a scan")
         with nogil:
-            status = store.keyspace.lsm.bound_to_prefix(it, first, UNFILTERED) or store.keyspace.lsm.seek(it, first)
+            status = store.keyspace.lsm.bound_to_prefix(it, first, UNFILTERED if with_empty else 0)
+            status = status or store.keyspace.lsm.seek(it, first)
         while status == 1:
             stored = store.keyspace.lsm.key(it)
             name = stored.data[: stored.size]
             if not name.startswith(start):
                 break
             status = head_decode(&head, store.keyspace.lsm.value(it))
-            if status == Status.OK and head.has_register and not head.tombstone:
+            if status == Status.OK and head.has_register and not head.tombstone and (with_empty or head.value.size):
                 found.append((name[1:], head.value.data[: head.value.size]))
             with nogil:
                 status = status if status < 0 else store.keyspace.lsm.next(it)

@@ -4,9 +4,9 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.ttl.field_tallies cimport FieldTallies
 from everwrite.crdt.state cimport (
-    PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_TOMBSTONE, SPACE_ELEMENT, SPACE_USER, element_decode,
-    element_free, element_init, element_live, head_decode, head_expired, head_free, head_init, head_is_plain,
-    head_kind,
+    PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_TOMBSTONE, SPACE_ELEMENT, SPACE_SYSTEM, SPACE_USER,
+    element_decode, element_free, element_init, element_live, head_decode, head_expired, head_free, head_init,
+    head_is_plain, head_kind,
 )
 from everwrite.storage.dead_ranges cimport EntryFilter
 from everwrite.util.coding cimport Slice, load_u64
@@ -25,7 +25,7 @@ cdef inline bint _is_plainly_live(Slice head, int64_t now_ms) noexcept nogil:
 
 
 cdef class Visibility(EntryFilter):
-    """Hides deleted, emptied and expired keys, and elements that hold only counter floors.
+    """Hides deleted, emptied and expired keys, empty system registers, and elements that hold only counter floors.
 
     An entry that cannot be decoded stays visible, so that the reader reports the corruption.
     """
@@ -50,6 +50,8 @@ cdef class Visibility(EntryFilter):
             if head_decode(&self.head, value) < 0:
                 return False
             return not head_kind(&self.head) or head_expired(&self.head, now_ms)
+        if key.data[0] == SPACE_SYSTEM:
+            return head_decode(&self.head, value) >= 0 and self.head.value.size == 0
         # An element begins with its number of dots, and one that has a dot is live.
         if key.data[0] == SPACE_ELEMENT and value.data[0] == 0:
             return element_decode(&self.element, value) >= 0 and not element_live(&self.element)

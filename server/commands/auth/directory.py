@@ -71,11 +71,16 @@ class Directory:
 
     def refresh(self) -> None:
         """Take the changes that the store has received. Raises what reading the store raises."""
-        items = system_items(self._store, PREFIX)
+        items = system_items(self._store, PREFIX, with_empty=False)
         if items != self._items:
             self._items = items
             self.records = {name.removeprefix(PREFIX): record for name, record in items}
             self._apply()
+
+    def refresh_user(self, name: bytes) -> None:
+        """As `refresh` if this user has changed. Otherwise it reads no other user."""
+        if NAME.fullmatch(name) and (system_get(self._store, PREFIX + name) or b"") != self.records.get(name, b""):
+            self.refresh()
 
     def put(self, name: bytes, expected: bytes, record: bytes) -> bytes | None:
         """Store a user's record if it is `expected` now; else return what it is. Raises ValueError for a bad one.

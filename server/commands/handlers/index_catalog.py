@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from everwrite.server.commands.handlers.store_calls import StoreCall
 
 __all__ = [
-    "alias_record", "alias_target", "aliases_in", "arguments_in", "catalog_items", "drop_flushed", "flushed_indexes",
-    "index_record", "index_records", "put_index", "record_of", "resolve_index",
+    "CATALOG_PREFIX", "alias_record", "alias_target", "aliases_in", "arguments_in", "catalog_items", "drop_flushed",
+    "flushed_indexes", "index_record", "index_records", "put_index", "record_of", "resolve_index",
 ]  # fmt: skip
 
 INDEXES_MAX: Final = 10_000
-_PREFIX: Final = b"indexes/"
+CATALOG_PREFIX: Final = b"indexes/"
 _VERSION: Final = 1
 # The msgpack of [2, [name]] begins so.
 _ALIAS: Final = b"\x92\x02\x91"
@@ -59,7 +59,7 @@ def alias_target(record: bytes) -> bytes | None:
 
 
 def _register(number: int, name: bytes) -> bytes:
-    return b"%s%x/%s" % (_PREFIX, number, name)
+    return b"%s%x/%s" % (CATALOG_PREFIX, number, name)
 
 
 def index_record(store: Store, number: int, name: bytes) -> bytes:
@@ -76,12 +76,12 @@ def resolve_index(store: Store, number: int, name: bytes) -> tuple[bytes, bytes]
 
 
 def catalog_items(store: Store) -> list[tuple[bytes, bytes]]:
-    """All registers, undecoded: the cheapest way to see whether any has changed."""
-    return system_items(store, _PREFIX)
+    """All records, undecoded: the cheapest way to see whether any has changed."""
+    return system_items(store, CATALOG_PREFIX, with_empty=False)
 
 
-def _records(store: Store, prefix: bytes = _PREFIX) -> dict[tuple[int, bytes], bytes]:
-    items = ((register.split(b"/", 2), record) for register, record in system_items(store, prefix) if record)
+def _records(store: Store, prefix: bytes = CATALOG_PREFIX) -> dict[tuple[int, bytes], bytes]:
+    items = ((register.split(b"/", 2), record) for register, record in system_items(store, prefix, with_empty=False))
     return {(int(number, 16), name): record for (_, number, name), record in items}
 
 
@@ -93,7 +93,7 @@ def index_records(store: Store) -> dict[tuple[int, bytes], bytes]:
 def aliases_in(store: Store, number: int) -> dict[bytes, bytes]:
     """The index of each alias in the database with this number."""
     prefix = _register(number, b"")
-    found = (each for each in system_items(store, prefix) if each[1].startswith(_ALIAS))
+    found = (each for each in system_items(store, prefix, with_empty=False) if each[1].startswith(_ALIAS))
     return {register[len(prefix) :]: target for register, record in found if (target := alias_target(record))}
 
 
@@ -109,7 +109,7 @@ def put_index(call: StoreCall) -> object:
     if record and not current and len(items := catalog_items(call.store)) >= INDEXES_MAX:
         # Aliases have a limit of their own, so that each index can have one.
         is_alias = record.startswith(_ALIAS)
-        if sum(each.startswith(_ALIAS) == is_alias for _, each in items if each) >= INDEXES_MAX:
+        if sum(each.startswith(_ALIAS) == is_alias for _, each in items) >= INDEXES_MAX:
             kind = "aliases" if is_alias else "indexes"
             raise CommandError(f"ERR a cluster may have {INDEXES_MAX} {kind}: drop one first")
     if record or current:
@@ -123,7 +123,7 @@ def flushed_indexes(store: Store, key_map: KeyMap, databases: Iterable[int]) -> 
     if not numbers:
         return {}
     # One seek for a FLUSHALL, whose databases are nearly all.
-    records = _records(store, _register(min(numbers), b"") if len(numbers) == 1 else _PREFIX)
+    records = _records(store, _register(min(numbers), b"") if len(numbers) == 1 else CATALOG_PREFIX)
     return {index: record for index, record in records.items() if index[0] in numbers}
 
 

@@ -9,9 +9,11 @@ from everwrite.crdt.databases cimport (
 )
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.key_map cimport KeyTable, listed_id, lists_key, mixes_scopes, owning_instance, stored_id, view_of
+from everwrite.crdt.state cimport SPACE_SYSTEM, Head, head_decode, head_free, head_init, put_entry_key
 from everwrite.keys.ttl.expired_tally cimport TALLY_STEP, tally_advance
 from everwrite.keys.generic cimport op_delete, op_type
-from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open, key_scan_seek
 from everwrite.replica.rewriting cimport op_copy
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.key_commands cimport delete_key, is_type_name
@@ -28,6 +30,8 @@ from everwrite.server.commands.resp.resp cimport (
     Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_null, reply_ok, reply_raw,
 )
 from everwrite.storage.lsm cimport UNFILTERED
+from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
+from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_slice, put_bytes, put_slice, put_u8,
     reader_left, reader_of, slice_compare, slice_equal, slice_of,
@@ -37,8 +41,10 @@ from everwrite.util.status cimport Status
 
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.flush_history import record_flush
-from everwrite.server.commands.handlers.index_catalog import drop_flushed
+from everwrite.server.commands.handlers.index_catalog import CATALOG_PREFIX, drop_flushed
 from everwrite.server.commands.resp.arguments import CommandError
+
+cdef Slice catalog_prefix = bytes_slice(CATALOG_PREFIX)
 
 # What one call of SCAN may do, whatever its COUNT and pattern say.
 cdef enum:
@@ -78,7 +84,8 @@ cdef struct Listing:
 
 
 cdef int _seek(Store store, Listing* listing, Slice start) noexcept nogil:
-    key_scan_close(store.keyspace, listing.keys)
+    if listing.keys != NULL:
+        return key_scan_seek(listing.keys, start)
     listing.keys = key_scan_open(store.keyspace, start)
     if listing.keys == NULL:
         return Status.ERR_MEMORY
@@ -650,6 +657,22 @@ cdef void _record_flush(Store store, const int* databases, int count, int view) 
     record_flush(store, [database for database in databases[:count]], view=view)
 
 
+cdef bint _may_have_indexes(Keyspace keys) noexcept nogil:
+    """Whether the catalog has a record, or cannot be read. Most stores have none, and their flushes need no Python."""
+    cdef Walk walk
+    cdef Head head
+    cdef Slice name
+    cdef int status = walk_init(&walk, keys.lsm) or put_entry_key(&walk.prefix, SPACE_SYSTEM, catalog_prefix)
+    status = status or put_bytes(&walk.edge, walk.prefix.data, walk.prefix.size)
+    walk.now_ms = 0     # skip the empty registers of dropped indexes
+    head_init(&head)
+    while status == Status.OK and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        status = head_decode(&head, keys.lsm.value(walk.it)) or head.value.size != 0
+    head_free(&head)
+    walk_free(&walk, keys.lsm)
+    return status != Status.OK
+
+
 cdef bint _drop_indexes(Store store, Call* call, const int* databases, int count) noexcept with gil:
     """As in Redis, a flush drops the indexes of its databases. False: the error was replied."""
     try:
@@ -702,8 +725,9 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
     if keys_in(store.keyspace, database):
         _record_flush(store, databases, count, view_of(call.databases, 0))
     # Under residency rules, other regions may have keys that this flush leaves.
-    if call.host != NULL and store.keyspace.unheld is None and not _drop_indexes(store, call, databases, count):
-        return
+    if call.host != NULL and store.keyspace.unheld is None and _may_have_indexes(store.keyspace):
+        if not _drop_indexes(store, call, databases, count):
+            return
     for i in range(count):
         database = databases[i]
         if status >= 0:

@@ -75,7 +75,7 @@ class Catalog:
 
     def loaded_scripts(self) -> list[bytes]:
         """The bodies of the scripts that SCRIPT LOAD has stored."""
-        return [entry[_SHA_BYTES:] for _, entry in system_items(self._store, _LOADED) if entry]
+        return [entry[_SHA_BYTES:] for _, entry in system_items(self._store, _LOADED, with_empty=False)]
 
     def load_script(self, body: bytes) -> bytes:
         """Keep a script until the next flush. Returns its SHA-1."""
@@ -103,14 +103,13 @@ class Catalog:
     def flush_scripts(self) -> None:
         """Remove all scripts that this store has seen."""
         for prefix in (_LOADED, _SEEN):
-            for name, entry in system_items(self._store, prefix):
-                if entry:
-                    system_set(self._store, name, b"")
+            for name, _ in system_items(self._store, prefix, with_empty=False):
+                system_set(self._store, name, b"")
         system_set(self._store, VERSION, b"")
 
     def libraries(self) -> dict[bytes, Library]:
         """All libraries, in the order of their names."""
-        entries = (entry for _, entry in system_items(self._store, _LIBRARY) if entry)
+        entries = (entry for _, entry in system_items(self._store, _LIBRARY, with_empty=False))
         return {each.name: each for each in (msgspec.msgpack.decode(entry, type=Library) for entry in entries)}
 
     def library_of(self, function: bytes) -> tuple[bytes, list[bytes]]:

@@ -119,7 +119,7 @@ class Access:
                 return accept(self.logins.verify_blocking(name, password, client.address))
             except TooManyLogins as error:
                 raise CommandError(f"ERR {error}") from None
-        self.directory.refresh()
+        self.directory.refresh_user(name)
         credential = self.logins.recall(name, password)
         return self.later(client, verify) if credential is None else accept(credential)
 

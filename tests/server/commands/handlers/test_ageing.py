@@ -9,8 +9,14 @@ from random import Random
 
 import pytest
 
+from everwrite.bindings.access import system_items, system_set
+from everwrite.server.commands.auth import directory
+from everwrite.server.commands.auth.policy import Policy
+from everwrite.server.commands.handlers import keyspace_commands
+from tests.support.compiled import patch_compiled
 from tests.support.regions import regions
 from tests.support.sampling import FIRST_SEED, sized
+from tests.support.stores import open_store
 
 OPERATIONS = sized(2000, 1_000_000)
 MEASURED = 100
@@ -144,6 +150,50 @@ def test_expiry_does_not_step_over_the_removed_members_of_a_sorted_set(node):
     before = node.store.statistics()["dead_entries_visited"]
     node.store.collect([node.store.store_id])
     assert node.store.statistics()["dead_entries_visited"] == before
+
+
+def test_removed_system_entries_are_stepped_over_once():
+    with open_store(1) as store:
+        for number in range(3000):
+            system_set(store, b"users/%04d" % number, b"" if number % 1000 else b"record")
+        expected = [(b"users/%04d" % number, b"record") for number in (0, 1000, 2000)]
+        assert system_items(store, b"users/", with_empty=False) == expected
+        before = store.statistics()["dead_entries_visited"]
+        assert system_items(store, b"users/", with_empty=False) == expected
+        assert store.statistics()["dead_entries_visited"] - before < 10 < before
+        system_set(store, b"users/1500", b"again")
+        system_set(store, b"users/1000", b"")
+        names = [name for name, _ in system_items(store, b"users/", with_empty=False)]
+        assert names == [b"users/0000", b"users/1500", b"users/2000"]
+        assert len(system_items(store, b"users/")) == 3000
+
+
+def test_a_login_reads_no_other_user_unless_its_own_has_changed(monkeypatch):
+    listings = []
+    with open_store(1) as store:
+        users = directory.Directory(store, Policy())
+        monkeypatch.setattr(users, "refresh", lambda refresh=users.refresh: listings.append(refresh()))
+        system_set(store, directory.PREFIX + b"shop", directory.encode_user(directory.OPEN_DEFAULT))
+        users.refresh_user(b"default")
+        assert not listings
+        for _ in range(3):
+            users.refresh_user(b"shop")
+        assert (len(listings), b"shop" in users.users) == (1, True)
+        system_set(store, directory.PREFIX + b"shop", b"")
+        users.refresh_user(b"shop")
+        assert (len(listings), b"shop" in users.users) == (2, False)
+
+
+def test_a_flush_reads_the_index_catalog_only_if_it_has_a_record(node, monkeypatch):
+    drops = []
+    patch_compiled(monkeypatch, f"{keyspace_commands.__name__}.drop_flushed", lambda *_: drops.append(None))
+    for number in range(3000):
+        system_set(node.store, b"indexes/0/%d" % number, b"")
+    node.pipeline([("flushdb",), ("flushall",)])
+    assert not drops
+    system_set(node.store, b"indexes/0/last", b"record")
+    node("flushdb")
+    assert len(drops) == 1
 
 
 def test_draws_from_many_sets_walk_each_of_them_once(node):
