@@ -29,6 +29,8 @@ cdef class Rounds:
     cdef bint wrote                     # there is more in the log to replicate; the frontend resets it
     cdef bint synced                    # the syncer has finished a commit during this round
     cdef int64_t commit_ns              # what the last inline commit took
+    cdef int pause_backoff              # 2^n - 1 after n pauses in a row without a request
+    cdef int pauses_to_skip
     cdef uint64_t bytes_received
     cdef uint64_t count
     cdef uint64_t commits
@@ -37,6 +39,7 @@ cdef class Rounds:
     cdef bint run(self, int* left) noexcept nogil
 
     cdef bint _run(self, int* left) noexcept nogil
+    cdef bint _pause(self) noexcept nogil
     cdef bint _has_pending(self) noexcept nogil
     cdef int64_t _share_ns(self) noexcept nogil
     cdef int _round(self) noexcept nogil

@@ -30,6 +30,7 @@ cdef enum:
     # A client that was just answered asks again at once, or not at all. Waiting here for this long costs less
     # than the outer loop's turn, which takes about as much of the processor as five requests.
     PAUSE_NS = 50000
+    PAUSE_BACKOFF_MAX = 63
     GATHERS_MAX = 4
     BLOCKED_INPUT_BYTES_MAX = 1 << 20
     # A client whose input is full, and which reads no reply for so long, is taken to be stuck in its send.
@@ -108,7 +109,7 @@ cdef class Rounds:
                     return False
                 if self.connections.slots_waiting >= AMPLE_COMMANDS and self._share_ns() == SHARE_READS_NS:
                     return False
-                if not poller_pause(self.connections.poller, PAUSE_NS):
+                if not self._pause():
                     self.connections.returning = 0
                     if not self._has_pending():
                         _sort_new_keys(self.executor.store.keyspace)
@@ -124,6 +125,22 @@ cdef class Rounds:
             if self.executor.events.lags():
                 return True
         return True
+
+    cdef bint _pause(self) noexcept nogil:
+        """Wait a moment for a request. Returns whether one has come.
+
+        A pause that ends without one costs a timer and a wake-up, as much as dozens of requests. So unless there is a
+        batch to fill, each such pause in a row doubles the number of those that are skipped.
+        """
+        if self._has_pending():
+            return poller_pause(self.connections.poller, PAUSE_NS)
+        if self.pauses_to_skip:
+            self.pauses_to_skip -= 1
+            return False
+        cdef bint came = poller_pause(self.connections.poller, PAUSE_NS)
+        self.pause_backoff = 0 if came else min(2 * self.pause_backoff + 1, <int>PAUSE_BACKOFF_MAX)
+        self.pauses_to_skip = self.pause_backoff // 2
+        return came
 
     cdef int64_t _share_ns(self) noexcept nogil:
         if self.executor.quorums.members == 1 or not self._has_pending():
