@@ -115,6 +115,7 @@ class Pattern:
     before: str = ""
     after: str = ""
     database: int = 0  # 0 has `KEYS`, 1 has `many_keys`, the others are empty
+    frees: bool = False  # a server may free a large key after its reply
 
     @property
     def command(self) -> str:
@@ -164,10 +165,11 @@ PATTERNS: list[Pattern] = [
            f"pexpireat hash {_FUTURE_MS}", after="persist hash"),
     Pattern("persist k{i}", before="set k{i} 1 ex 1000"),
     *_each("del k{i}", "unlink k{i}", before=_SMALL),
-    *_each("del out{i}", "unlink out{i}", before="copy hash out{i}"),
+    *(Pattern(text, before="copy hash out{i}", frees=True) for text in ("del out{i}", "unlink out{i}")),
     *_each("copy hash out{i}", "restore out{i} 0 {dump}", after=_STORED),
-    *_each("rename out{i} new{i}", "renamenx out{i} new{i}", before="copy hash out{i}", after="del new{i}"),
-    Pattern("move out{i} 2", before="copy hash out{i}", after="select 2 / del out{i} / select 0"),
+    *(Pattern(f"{name} out{{i}} new{{i}}", before="copy hash out{i}", after="del new{i}", frees=True)
+      for name in ("rename", "renamenx")),
+    Pattern("move out{i} 2", before="copy hash out{i}", after="select 2 / del out{i} / select 0", frees=True),
     *_each("dbsize", "randomkey", "scan 0 count 10", "keys *9", database=1),
     Pattern("swapdb 3 4", before=_SMALL, database=3),
     # Hashes

@@ -31,6 +31,7 @@ from bench.harness.processes import HOST, Server, cpu_seconds, environment, ever
 
 DEPTH_MAX = 50
 SIZE_MIN = 2 * DEPTH_MAX
+FREED_LATER_MIN = 1000  # elements; waiting for a smaller key would only add idle time
 WORST_SHOWN = 25
 RATIO_TARGET = 5
 
@@ -143,9 +144,14 @@ class Comparison:
         before, measured, after = (self.expand(text, values) for text in (pattern.before, pattern.text, pattern.after))
         spent = []
         for client in self.clients:
+            waits = [client.server.pid] if pattern.frees and size >= FREED_LATER_MIN else []
             client.run(before)
+            if waits:
+                settle(waits)
             start = client.cpu_seconds()
             client.run(measured)
+            if waits:
+                settle(waits)
             spent.append((client.cpu_seconds() - start) / depth)
             client.run(after)
         return spent
