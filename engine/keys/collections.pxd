@@ -8,6 +8,7 @@ from everwrite.util.coding cimport Slice
 
 cdef int op_set_add(Keyspace keys, Slice key, const Slice* elements, size_t count, int64_t* added) noexcept nogil
 cdef int op_set_contains(Keyspace keys, Slice key, Slice element) noexcept nogil  # 1, 0
+cdef int loaded_set_contains(Keyspace keys, Slice element) noexcept nogil  # the same for the set that it has loaded
 # Take out elements of a set, fields of a map, ...; *removed: how many were there
 cdef int op_remove_elements(
     Keyspace keys, Slice key, int kind, const Slice* names, size_t count, int64_t* removed

@@ -104,6 +104,11 @@ cdef int op_set_contains(Keyspace keys, Slice key, Slice element) noexcept nogil
     return status if status <= 0 else element_live(&keys.element)
 
 
+cdef int loaded_set_contains(Keyspace keys, Slice element) noexcept nogil:
+    cdef int status = 0 if keys.absent or element.size > MAX_KEY else keys.load_element(Kind.KIND_SET, element)
+    return status if status <= 0 else element_live(&keys.element)
+
+
 cdef int op_cardinality(Keyspace keys, Slice key, int kind, int64_t* count) noexcept nogil:
     cdef int64_t expired = 0
     cdef int status = keys.begin_as(key, kind)

@@ -19,8 +19,7 @@ cdef enum:
     SKETCH_RANK_MAX = 64 - SKETCH_BITS + 1
 
 
-cdef void sketch_add(uint8_t* registers, Slice item) noexcept nogil
-cdef int sketch_group_of(Slice item) noexcept nogil
+cdef size_t sketch_add(uint8_t* registers, Slice item) noexcept nogil              # returns the item's register
 cdef void sketch_pack(const uint8_t* group, uint8_t* packed) noexcept nogil        # 64 registers, 48 bytes
 cdef void sketch_raise(uint8_t* group, const uint8_t* packed) noexcept nogil       # to what 48 bytes hold
 cdef int64_t sketch_count(const uint8_t* registers) noexcept nogil                 # all of them
@@ -38,7 +37,6 @@ cdef class Sketches:
     cdef int count(self, const Slice* names, size_t count, int64_t* items) noexcept nogil
     cdef int merge(self, Slice key, const Slice* sources, size_t count, bint* grew) noexcept nogil
     cdef int _collect(self, Slice key) noexcept nogil
-    cdef int _write_sketch(self, Slice key, bint* grew) noexcept nogil
     cdef bint _grows(self, int group) noexcept nogil
     cdef void _forget(self) noexcept nogil
 

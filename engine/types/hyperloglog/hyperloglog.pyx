@@ -42,11 +42,7 @@ cdef uint64_t _hash(Slice item) noexcept nogil:
     return hash64(item, <uint64_t>0x9fb21c651e98df25)
 
 
-cdef int sketch_group_of(Slice item) noexcept nogil:
-    return <int>(_hash(item) >> (64 - SKETCH_BITS)) // SKETCH_GROUP
-
-
-cdef void sketch_add(uint8_t* registers, Slice item) noexcept nogil:
+cdef size_t sketch_add(uint8_t* registers, Slice item) noexcept nogil:
     cdef uint64_t hashed = _hash(item)
     cdef size_t place = hashed >> (64 - SKETCH_BITS)
     cdef int rank = EW_LEADING_ZEROS(hashed << SKETCH_BITS) + 1
@@ -54,6 +50,7 @@ cdef void sketch_add(uint8_t* registers, Slice item) noexcept nogil:
         rank = SKETCH_RANK_MAX
     if rank > registers[place]:
         registers[place] = <uint8_t>rank
+    return place
 
 
 cdef void sketch_pack(const uint8_t* group, uint8_t* packed) noexcept nogil:
@@ -163,8 +160,8 @@ cdef int op_sketch_create(Keyspace keys, Slice key) noexcept nogil:
     return status if status < 0 else 1
 
 
-cdef int _write_groups(Sketches sketches, Slice key, bint redis_hash, bint* grew) noexcept nogil:
-    """Raise the key's registers to `sketches.registers`, by one change; nothing when they aren't higher."""
+cdef int _write_groups(Sketches sketches, Slice key, bint redis_hash, int first, int end, bint* grew) noexcept nogil:
+    """Raise the key's groups in [first, end) to `sketches.registers`, by one change; nothing if they aren't higher."""
     cdef uint8_t packed[REGISTERS_BYTES]
     cdef bint grows[SKETCH_GROUPS]
     cdef uint8_t zero[SKETCH_GROUP]
@@ -174,7 +171,7 @@ cdef int _write_groups(Sketches sketches, Slice key, bint redis_hash, bint* grew
     grew[0] = False
     memset(zero, 0, sizeof(zero))
     memset(grows, 0, sizeof(grows))
-    for group in range(SKETCH_GROUPS):
+    for group in range(first, end):
         if status < 0:
             return status
         name = <uint8_t>group
@@ -193,7 +190,7 @@ cdef int _write_groups(Sketches sketches, Slice key, bint redis_hash, bint* grew
         status = put_element(
             sketches.keys, Kind.KIND_HYPERLOGLOG, empty_slice(), ELEMENT_WRITE, slice_of(zero, REGISTERS_BYTES), 0, True
         )
-    for group in range(SKETCH_GROUPS):
+    for group in range(first, end):
         if status < 0:
             return status
         if not grows[group]:
@@ -245,27 +242,30 @@ cdef uint64_t _redis_hash(Slice item) noexcept nogil:
     return state ^ state >> 47
 
 
+cdef size_t _add_as_redis(uint8_t* registers, Slice item) noexcept nogil:
+    """As `sketch_add`, with Redis's hash function."""
+    cdef uint64_t hashed = _redis_hash(item)
+    cdef size_t place = hashed & (SKETCH_REGISTERS - 1)
+    registers[place] = max(registers[place], 1 + EW_TRAILING_ZEROS(hashed >> SKETCH_BITS | 1ULL << (64 - SKETCH_BITS)))
+    return place
+
+
 cdef int _add_items(
     Sketches sketches, Slice key, const Slice* items, size_t count, bint redis_by_default, bint* grew
 ) noexcept nogil:
-    cdef uint64_t hashed
-    cdef uint8_t* place
-    cdef size_t i
-    cdef int status = _has_redis_hash(sketches.keys, key, redis_by_default)
+    cdef size_t i, place
+    cdef int group, first = SKETCH_GROUPS, end = 0
+    cdef int redis_hash = _has_redis_hash(sketches.keys, key, redis_by_default)
     grew[0] = False
-    if status == 0:
-        for i in range(count):
-            sketch_add(sketches.registers, items[i])
-        status = sketches._write_sketch(key, grew)
-        for i in range(count):
-            memset(&sketches.registers[sketch_group_of(items[i]) * SKETCH_GROUP], 0, SKETCH_GROUP)
-    elif status > 0:
-        for i in range(count):
-            hashed = _redis_hash(items[i])
-            place = &sketches.registers[hashed & (SKETCH_REGISTERS - 1)]
-            place[0] = max(place[0], 1 + EW_TRAILING_ZEROS(hashed >> SKETCH_BITS | 1ULL << (64 - SKETCH_BITS)))
-        status = _write_groups(sketches, key, True, grew)
-        sketches._forget()
+    if redis_hash < 0:
+        return redis_hash
+    for i in range(count):
+        place = _add_as_redis(sketches.registers, items[i]) if redis_hash else sketch_add(sketches.registers, items[i])
+        group = <int>(place // SKETCH_GROUP)
+        first, end = min(first, group), max(end, group + 1)
+    cdef int status = _write_groups(sketches, key, redis_hash, first, end, grew)
+    if count:
+        memset(&sketches.registers[first * SKETCH_GROUP], 0, (end - first) * SKETCH_GROUP)
     return status
 
 
@@ -294,9 +294,6 @@ cdef class Sketches:
             else:
                 mine[i] = shown[i]
         return grows
-
-    cdef int _write_sketch(self, Slice key, bint* grew) noexcept nogil:
-        return _write_groups(self, key, False, grew)
 
     cdef int _collect(self, Slice key) noexcept nogil:
         """Raise `self.registers` to those of a key."""
@@ -361,7 +358,7 @@ cdef class Sketches:
                 redis_hash |= status
                 status = self._collect(sources[i])
         if status >= 0 and (status := _has_redis_hash(self.keys, key, redis_hash)) >= 0:
-            status = _write_groups(self, key, status, grew)
+            status = _write_groups(self, key, status, 0, SKETCH_GROUPS, grew)
         self._forget()
         return status
 

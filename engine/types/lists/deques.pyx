@@ -162,14 +162,16 @@ cdef class Deques:
             return status
         near = &self.peeked.windows[self.peeked_back]
         far = &self.peeked.windows[not self.peeked_back]
+        _tag(self, self.peeked)
+        if far.count > self.peeked.length:
+            # The other end's window reaches to the innermost of the removed items.
+            i = far.count - self.peeked.length
+            _drop_innermost(far, self.positions + self.peeked_count - i, i)
         for _ in range(self.peeked_count):
             stack_pop(&near.stack)
         near.count -= self.peeked_count
         self.peeked_count = 0
         _limit(near)
-        _tag(self, self.peeked)
-        if far.count > self.peeked.length:
-            _keep_outermost(far, self.peeked.length, far.stack.size)
         return Status.OK
 
 
@@ -311,13 +313,22 @@ cdef void _limit(Window* window) noexcept nogil:
         buffer_free(&window.stack)
         window.count = 0
     elif window.stack.size > WINDOW_BYTES:
-        _keep_outermost(window, window.count, WINDOW_BYTES // 2)
+        _keep_outermost(window, WINDOW_BYTES // 2)
 
 
-cdef void _keep_outermost(Window* window, uint64_t count_max, size_t bytes_max) noexcept nogil:
+cdef void _drop_innermost(Window* window, const Slice* positions, size_t count) noexcept nogil:
+    cdef size_t i, size = 0
+    for i in range(count):
+        size += positions[i].size + 4
+    window.stack.size -= size
+    window.count -= count
+    memmove(window.stack.data, window.stack.data + size, window.stack.size)
+
+
+cdef void _keep_outermost(Window* window, size_t bytes_max) noexcept nogil:
     cdef size_t start = window.stack.size
     window.count = 0
-    while start and window.count < count_max and window.stack.size - start < bytes_max:
+    while start and window.stack.size - start < bytes_max:
         stack_below(&window.stack, &start)
         window.count += 1
     window.stack.size -= start

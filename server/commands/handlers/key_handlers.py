@@ -29,9 +29,22 @@ def _selected(call: StoreCall, database: int) -> Iterator[None]:
         call.database = before
 
 
-def _run_in(call: StoreCall, number: int, *words: bytes | str | int) -> object:
-    with _selected(call, call.database_id(number)):
-        return call.run(*words)
+def _exchange(call: StoreCall, names: list[bytes], first: int, second: int) -> None:
+    """Swap the keys that both databases have."""
+    suffix = b"\0ew.swap\0" + random.randbytes(16)
+    first_id, second_id = call.database_id(first), call.database_id(second)
+    first_word, second_word = b"%d" % first, b"%d" % second
+    with _selected(call, second_id):
+        for name in names:
+            # In the key's own bucket, because the copy is logged and a residency rule must cover it.
+            spare = name[:SPARE_STEM_BYTES] + suffix
+            call.run(b"copy", name, spare)
+            call.run(b"del", name)
+            call.database = first_id
+            call.run(b"move", name, second_word)
+            call.database = second_id
+            call.run(b"copy", spare, name, b"db", first_word)
+            call.run(b"del", spare)
 
 
 def _database_number(arg: bytes, which: str) -> int:
@@ -64,21 +77,13 @@ def swapdb(call: StoreCall) -> object:
             written += [call.stored(name) for name in names[first] | names[second]]
     if written and call.host is not None and (home := call.host.home_table.home_of_all(written)) is not None:
         raise CommandError(f"CROSSSLOT SWAPDB would write keys whose home is {home}; nothing was done: run it there")
-    suffix = b"\0ew.swap\0" + random.randbytes(16)
     try:
         # COPY and MOVE do nothing if the source is missing, or has expired since it was listed.
         for source, target in pair, pair[::-1]:
             with _selected(call, call.database_id(source)):
                 for name in sorted(names[source] - names[target]):
-                    call.run("move", name, target)
-        for name in sorted(names[first] & names[second]):
-            # In the key's own bucket, because the copy is logged and a residency rule must cover it.
-            spare = name[:SPARE_STEM_BYTES] + suffix
-            _run_in(call, second, "copy", name, spare)
-            _run_in(call, second, "del", name)
-            _run_in(call, first, "move", name, second)
-            _run_in(call, second, "copy", spare, name, "db", first)
-            _run_in(call, second, "del", spare)
+                    call.run(b"move", name, b"%d" % target)
+        _exchange(call, sorted(names[first] & names[second]), first, second)
     except CommandError:
         call.abort()
         raise

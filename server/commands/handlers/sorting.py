@@ -154,6 +154,8 @@ def _score(weight: bytes | None) -> float:
 
 
 def _sorted(elements: list[bytes], options: _Options, patterns: _Patterns) -> list[bytes]:
+    if options.alpha and options.by is None:
+        return sorted(elements, reverse=options.descending)
     weights = elements if options.by is None else patterns.values([options.by], elements)
     pairs = zip(weights, elements, strict=True)
     if options.alpha:

@@ -27,6 +27,11 @@ cdef class ReplyCounts:
         cdef uint8_t kind
         while at + 2 < size:
             kind = data[at]
+            if kind == c'$' and c.scan.nested and data[at + 2] == c'\r':
+                # A short string in an array: most of a long reply.
+                c.scan.nested -= 1
+                at += 6 + (data[at + 1] & 15)
+                continue
             line = at = at + 1
             length = 0
             while at < size and data[at] != c'\r':

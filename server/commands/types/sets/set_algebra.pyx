@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport qsort
 
 from everwrite.crdt.state cimport KIND_SET
-from everwrite.keys.collections cimport op_cardinality, op_set_add, op_set_contains
+from everwrite.keys.collections cimport loaded_set_contains, op_cardinality, op_set_add, op_set_contains
 from everwrite.keys.generic cimport op_clear
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.replica.store cimport Store
@@ -75,13 +75,18 @@ cdef int _collect(
     """Add the members of a set that are in all `others` (`inside`), or in none."""
     cdef Elements* it
     cdef Slice member, value
-    cdef size_t i, before = result.stack.size
+    cdef size_t i, before = result.stack.size, loaded = count
     cdef int found, status = elements_open(store.keyspace, key, KIND_SET, &it)
     while status > 0 and (result.limit == 0 or result.count < result.limit):
         status = elements_next(store.keyspace, it, &member, &value)
         found = inside
         for i in range(count if status > 0 else 0):
-            found = op_set_contains(store.keyspace, others[i].key, member) if others[i].size else 0
+            if others[i].size == 0:
+                found = 0
+            elif loaded == i:
+                found = loaded_set_contains(store.keyspace, member)
+            else:
+                found, loaded = op_set_contains(store.keyspace, others[i].key, member), i
             if found != inside:
                 break
         if found < 0:

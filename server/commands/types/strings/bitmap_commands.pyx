@@ -215,6 +215,12 @@ cdef inline uint64_t _combined(uint64_t held, uint64_t given, int operation) noe
     return held ^ given if operation == XOR else ~given
 
 
+cdef inline void _combine_words(uint8_t* into, const uint8_t* given, size_t size, int operation) noexcept nogil:
+    cdef size_t i
+    for i in range(0, size, 8):
+        store_u64(into + i, _combined(load_u64(into + i), load_u64(given + i), operation))
+
+
 cdef int _pad_with_zeros(Buffer* bits, size_t size) noexcept nogil:
     if size > bits.size:
         if buffer_reserve(bits, size - bits.size) < 0:
@@ -231,8 +237,17 @@ cdef int _combine(Buffer* result, Slice value, int operation) noexcept nogil:
     if _pad_with_zeros(result, value.size) < 0:
         return Status.ERR_MEMORY
     into = result.data
-    for i in range(0, whole, 8):
-        store_u64(into + i, _combined(load_u64(into + i), load_u64(value.data + i), operation))
+    # With a constant operation the compiler leaves no branch in the loop.
+    if operation == AND:
+        _combine_words(into, value.data, whole, AND)
+    elif operation == OR:
+        _combine_words(into, value.data, whole, OR)
+    elif operation == XOR:
+        _combine_words(into, value.data, whole, XOR)
+    elif operation == NOT:
+        _combine_words(into, value.data, whole, NOT)
+    else:
+        _combine_words(into, value.data, whole, operation)
     for i in range(whole, value.size):
         into[i] = <uint8_t>_combined(into[i], value.data[i], operation)
     if operation in (AND, ANDOR, DIFF) and result.size > value.size:
