@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
@@ -41,7 +41,7 @@ SILENT_SECONDS_MAX: Final = 3.0
 OVERDUE_SECONDS: Final = 2 * LOOK_SECONDS
 SILENT_PHI: Final = 8.0
 DEVIATION_SECONDS_MIN: Final = 0.23
-# Who wasn't well when he fell silent counts as that for so long: one who stalls is heard only now and then.
+# A node that reported a fault before it fell silent counts as faulty for so long: one that stalls reports rarely.
 ILL_SECONDS: Final = 10.0
 # Of a region that is new, or new to this node, nobody has an opinion for so long unless it is heard.
 FIRST_SECONDS: Final = 10.0
@@ -239,6 +239,7 @@ class Health:
         self._held_until: float | None = None  # see `_is_held_back`
         self._away_too: set[str] = set()
         self._bootstrapping: set[str] = set()
+        self._unlinked: Collection[tuple[str, str]] = ()
         # The opinions on all regions, and the time for which they hold; None after a change.
         self._tally: dict[str, dict[str, Finding]] = {}
         self._tallied_at: float | None = None
@@ -254,6 +255,10 @@ class Health:
             self._standings.pop(self._witness, None)
             self._reports.pop(self._witness, None)
             self._witness, self._tallied_at = region, None
+
+    def set_unlinked(self, nodes: Collection[tuple[str, str]]) -> None:
+        """Name the nodes to which this one needs no link. It cannot ask them, so their silence prolongs no fault."""
+        self._unlinked = nodes
 
     def is_undecided(self, now: float) -> bool:
         """Whether this node finds a region down that is not unhealthy, so that other opinions are urgent."""
@@ -514,10 +519,10 @@ class Health:
             silent = now - standing.first >= FIRST_SECONDS * self.multiplier
             silent &= now - standing.traffic_at >= SILENT_SECONDS * self.multiplier
             return Finding.DOWN if region in self._reports or silent else None
-        for each in self._reports[region].values():
-            if each.report.finding and now - each.at < ILL_SECONDS:
+        for node, each in self._reports[region].items():
+            if each.report.finding and now - each.at < ILL_SECONDS and (region, node) not in self._unlinked:
                 return max(Finding.PARTIAL, min(report.finding for report in reports))
-        return Finding.WELL
+        return min(report.finding for report in reports)
 
     def _opinions(self, now: float, region: str) -> dict[str, Finding]:
         """How each region finds this one. Where one node hears it, its region does."""

@@ -298,6 +298,7 @@ class HealthAgent:
         now, regions = trio.current_time(), self._regions()
         for (region, node), at in self._evidence.traffic().items():
             self.health.traffic(now, region, node, at)
+        self.health.set_unlinked(self._evidence.unlinked())
         self._lacks = self._evidence.lacks()
         level = not self._lacks and self._evidence.lag_seconds() <= BEHIND_SECONDS
         awaited = self.health.is_awaited(now)

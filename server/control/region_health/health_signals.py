@@ -142,6 +142,11 @@ class LocalEvidence:
         """When bytes last arrived from each connected peer, by region and node."""
         return arrivals(self._replicator.peers)
 
+    def unlinked(self) -> set[tuple[str, str]]:
+        """The peers that are neither connected nor being dialled, as when another node is their gateway."""
+        peers = self._replicator.peers
+        return {(peer.region, peer.node) for peer in peers if peer.node and peer.idle and not peer.unreachable}
+
     def is_quiet(self) -> bool:
         """Whether the node's logs and links have not changed for some seconds."""
         return self._replicator.is_quiet(trio.current_time())

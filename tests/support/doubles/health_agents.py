@@ -23,6 +23,7 @@ class FakeEvidence:
         self.alive = 3
         self.told: list[str] = []
         self.is_stalled = False
+        self.without_link: set[tuple[str, str]] = set()
 
     def commit(self) -> None:
         """Nothing was written."""
@@ -50,6 +51,9 @@ class FakeEvidence:
 
     def traffic(self) -> dict[tuple[str, str], float]:
         return {}
+
+    def unlinked(self) -> set[tuple[str, str]]:
+        return self.without_link
 
     def is_quiet(self) -> bool:
         return False

@@ -537,6 +537,29 @@ def test_a_node_that_stalls_is_ill_between_its_words_too() -> None:
     assert [(change.region, change.after) for change in changes] == [("r1", State.DEGRADED)]
 
 
+@pytest.mark.parametrize("by_design", [True, False])
+def test_a_fault_at_startup_lasts_only_if_the_node_should_be_heard(tmp_path: Path, by_design: bool) -> None:
+    """A node meets every node of another region, and then leaves some of them to their gateways."""
+
+    def report(node: str, finding: Finding) -> bytes:
+        return msgspec.msgpack.encode(HealthReport("eu", node, True, finding, (), 0.0, {}, {}))
+
+    async def run() -> list[str]:
+        evidence, regions = FakeEvidence(), {"us": [], "eu": ["eu/eu-0", "eu/eu-1"]}
+        answers = {"eu/eu-0": report("eu-0", Finding.WELL), "eu/eu-1": report("eu-1", Finding.PARTIAL)}
+        node = agent(tmp_path, evidence, answers, Alerts("", ""), regions)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.run)
+            await trio.sleep(1.2)
+            regions["eu"] = ["eu/eu-0"]
+            evidence.without_link = {("eu", "eu-1")} if by_design else set()
+            await trio.sleep(8)
+            nursery.cancel_scope.cancel()
+        return [event["after"] for event in node.events]
+
+    assert trio.run(run, clock=MockClock(autojump_threshold=0)) == ([] if by_design else ["degraded"])
+
+
 def peer_that(*, idle: bool, refuses: bool) -> Any:
     """A peer, as far as it says anything of clocks."""
     return SimpleNamespace(idle=idle, last_error=("peer_clock_drift", "") if refuses else None)
