@@ -125,6 +125,23 @@ def test_a_stall_of_all_nodes_changes_no_leader_and_fails_no_command(members: in
 @pytest.mark.slow
 @SHAPES
 @pytest.mark.parametrize("seed", seeds(20, 1))
+@pytest.mark.parametrize("paused", ["all", "follower"])
+def test_a_pause_beyond_the_request_timeout_fails_no_command_under_way(members: int, seed: int, paused: str) -> None:
+    region = Region(members, seed=seed)
+    nodes = region.nodes if paused == "all" else region.followers[:1]
+    for node in nodes:
+        for command in (b"INCR",), (b"GET",):
+            region.scenario.send(KEY, node, command)
+    region.wait(region.world.random.random() * 0.002)
+    for node in nodes:
+        node.pause(3.0 + region.world.random.random() * 0.1)
+    region.wait(5.0)
+    region.assert_no_errors()
+
+
+@pytest.mark.slow
+@SHAPES
+@pytest.mark.parametrize("seed", seeds(20, 1))
 def test_a_busy_machine_changes_no_leader(members: int, seed: int) -> None:
     region = Region(members, seed=seed)
     random = region.world.random

@@ -66,6 +66,8 @@ cdef enum:
     RECONNECT_NS = 500_000_000
     # How often deadlines are checked while commands wait.
     EXPIRE_INTERVAL_NS = 20_000_000
+    # A check that is so late, or a tick that is so long, shows that the process has stalled.
+    STALL_NS = 300_000_000
     WROTE = 1
     MORE = 2
 
@@ -233,10 +235,12 @@ cdef class Frontend:
                     self.python.answer()
                     self.events.release()
                     more = True
+                self._notice_stall(began)
                 self.reads.send()
                 self.forwarder.exchange.send()
                 self.blocking.poll()
                 self.blocking.send()
+            self._notice_stall(began)
         finally:
             self.connections.ticking = False
             self.connections.reap()
@@ -256,6 +260,13 @@ cdef class Frontend:
             self.alarm_ns = at
             self.alarm.set(at)
 
+    cdef int _notice_stall(self, int64_t due_ns) except -1:
+        """Defer timeouts if `due_ns` (0: none) is long past. The watchdog's thread misses a suspended process."""
+        cdef int64_t now = monotonic_ns() if due_ns else 0
+        if now - due_ns > STALL_NS:
+            self.levels.watchdog.note_stall(now)
+        return 0
+
     def awaited_members(self):
         """The bit mask of other members whose acknowledgements would release all held replies; 0: none are held."""
         return self.followers.awaited()
@@ -263,6 +274,7 @@ cdef class Frontend:
     cpdef expire(self):
         """Time out the commands whose deadline has passed. Ticks call it every 20 ms while any are waiting."""
         cdef int64_t now = monotonic_ns()
+        self._notice_stall(self.expire_ns)
         self.expire_ns = 0
         self.forwarder.queue.expire(now)
         self.reads.expire(now)
@@ -286,6 +298,7 @@ cdef class Frontend:
             self.connections.reap()
             # Before forwarded replies leave, so that their clients' next messages cannot overtake these.
             self.events.release()
+            self._notice_stall(self.expire_ns)
             self.forwarder.exchange.send()
             self.blocking.send()
             if self.connections.ready.size or self.connections.draining:
@@ -582,6 +595,7 @@ cdef class Frontend:
 
         The next `tick` goes on with the commands that waited: call it soon, nothing else makes `fileno` readable.
         """
+        self._notice_stall(self.expire_ns)
         self.reads.answered(number, received, required)
         self.connections.reap()
 

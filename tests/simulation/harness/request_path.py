@@ -31,6 +31,7 @@ from everwrite.server.replication.protocol.wire.messages import Forward
 from everwrite.server.replication.protocol.wire.request_flags import RELAY
 from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS, HOLD
 from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.replication.replicator.network.watchdog import Watchdog
 from everwrite.server.requests.connections.connection import set_monotonic_ns
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.requests.rpc.outbound import Outbound
@@ -148,6 +149,7 @@ class RequestPath:
         self.frontend = Frontend(
             store, lambda client, args: self._intake(client, args), peers=outbound,
             reply_log=None if tenures is None else tenures.replies,
+            watchdog=Watchdog(core.config.busy_timeout_ms / 1000, node.settings.request_timeout),
         )  # fmt: skip
         self._poller = select.poll()
         self._poller.register(self.frontend, select.POLLIN)

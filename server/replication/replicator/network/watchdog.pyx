@@ -148,10 +148,10 @@ cdef class Watchdog:
         _encrypt_signals(self, outlet, tls, _reserve_count(self))
         return taken
 
-    def note_stall(self):
-        """A peer of the region is busy."""
+    def note_stall(self, int64_t now_ns=0):
+        """A peer of the region is busy, or this process was stalled, at a monotonic time; by default now."""
         if self.limit_ns:
-            ew_raise(&self.grace_until, ew_monotonic_ns() + self.grace_ns)
+            ew_raise(&self.grace_until, (now_ns or <int64_t>ew_monotonic_ns()) + self.grace_ns)
 
     def defers(self, double overdue_seconds):
         """Whether a stall defers a timeout that is so long overdue."""
