@@ -16,6 +16,7 @@ from typing import Final
 from tests.simulation.scenarios.config_world import check_leaders
 from tests.simulation.scenarios.config_world import storm as configuration_storm
 from tests.simulation.scenarios.health_world import storm as health_storm
+from tests.simulation.scenarios.home_world import EXCLUDED, WITNESS
 from tests.simulation.scenarios.home_world import storm as home_storm
 from tests.support.sampling import FIRST_SEED
 
@@ -27,7 +28,7 @@ def _configuration(seed: int) -> None:
 STORMS: Final[dict[str, Callable[[int], object]]] = {
     "health": health_storm,
     "configuration": _configuration,
-    "homes": lambda seed: home_storm(seed, witness=seed % 4 == 3),
+    "homes": lambda seed: home_storm(seed, third=("", EXCLUDED, "", WITNESS)[seed % 4]),
 }
 
 

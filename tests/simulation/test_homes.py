@@ -14,12 +14,14 @@ from everwrite.server.requests.homes.in_sync import SyncReports
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor
 from everwrite.server.requests.homes.lease_holder import HomeHolder, Round
 from everwrite.server.requests.homes.moves import Move
-from tests.simulation.scenarios.home_world import FAILOVER_SECONDS, PREFIX, WITNESS, World, storm
+from tests.simulation.scenarios.home_world import EXCLUDED, FAILOVER_SECONDS, PREFIX, WITNESS, World, storm
 from tests.support.sampling import sized
 
+WITHOUT_KEYS = pytest.mark.parametrize("third", [WITNESS, EXCLUDED], ids=["witness", "excluded"])
 
-def served(seed: int = 1, *, witness: bool = False) -> World:
-    world = World(seed, witness=witness)
+
+def served(seed: int = 1, *, third: str = "") -> World:
+    world = World(seed, third)
     world.run(7)
     assert world.home() == "a"
     return world
@@ -31,16 +33,18 @@ def test_storms() -> None:
 
 
 @pytest.mark.slow
-def test_storms_with_a_witness() -> None:
-    assert sum(len(storm(seed, witness=True).elections) for seed in range(sized(4, 60))) > 4
+@WITHOUT_KEYS
+def test_storms_with_a_voter_without_keys(third: str) -> None:
+    assert sum(len(storm(seed, third=third).elections) for seed in range(sized(5, 60))) > 4
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(1, 10)))
-def test_two_regions_and_a_witness_lose_each_site_and_link_in_turn(seed: int) -> None:
-    world, home, other = served(seed, witness=True), "a", "b"
-    faults = [(how, [site]) for how in ("kill", "isolate") for site in (WITNESS, "other", "home")]
-    for how, sites in [*faults, *(("cut", link) for link in combinations(("home", "other", WITNESS), 2))]:
+@WITHOUT_KEYS
+def test_two_regions_and_a_third_voter_lose_each_site_and_link_in_turn(seed: int, third: str) -> None:
+    world, home, other = served(seed, third=third), "a", "b"
+    faults = [(how, [site]) for how in ("kill", "isolate") for site in (third, "other", "home")]
+    for how, sites in [*faults, *(("cut", link) for link in combinations(("home", "other", third), 2))]:
         victims = [world.regions[{"home": home, "other": other}.get(site, site)] for site in sites]
         elections = len(world.elections)
         for node in victims[0] if how == "kill" else ():
@@ -61,7 +65,7 @@ def test_two_regions_and_a_witness_lose_each_site_and_link_in_turn(seed: int) ->
 
 def fall_behind(world: World, how: str) -> None:
     """Region b gets none of the writes of a for 15 s, while a keeps its lease."""
-    a, b, witness = world.regions.values()
+    a, b, third = world.regions.values()
     if how == "cut":
         world.cut(a, b)
     for node in b:
@@ -69,8 +73,8 @@ def fall_behind(world: World, how: str) -> None:
     if how == "lag of a majority":
         b[0].lagging = False
         world.after(14, lambda: setattr(b[0], "alive", False))
-    if how == "lag unknown to the witness":
-        world.cut(a, witness)
+    if how == "lag unknown to the third voter":
+        world.cut(a, third)
     world.run(15, until=lambda: world.home() != "a")
     assert world.home() == "a"
 
@@ -81,14 +85,15 @@ def kill(world: World, region: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("restarted", ["", WITNESS, "b"])
-@pytest.mark.parametrize("how", ["cut", "outage", "lag", "lag of a majority", "lag unknown to the witness"])
-def test_a_stale_region_needs_a_forced_move(how: str, restarted: str) -> None:
-    world = served(witness=True)
+@pytest.mark.parametrize("restarted", ["", "third", "b"])
+@pytest.mark.parametrize("how", ["cut", "outage", "lag", "lag of a majority", "lag unknown to the third voter"])
+@WITHOUT_KEYS
+def test_a_stale_region_needs_a_forced_move(how: str, restarted: str, third: str) -> None:
+    world = served(third=third)
     fall_behind(world, how)
     kill(world, "a")
     for node in world.nodes:
-        if node.region == restarted or (node.region == "b" and not node.alive):
+        if node.region == restarted.replace("third", third) or (node.region == "b" and not node.alive):
             node.start()
     world.run(20)
     assert (world.home(), world.elections) == (None, [])
@@ -102,8 +107,9 @@ def test_a_stale_region_needs_a_forced_move(how: str, restarted: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["cut", "outage", "lag"])
-def test_a_region_that_has_caught_up_is_elected_again(how: str) -> None:
-    world = served(witness=True)
+@WITHOUT_KEYS
+def test_a_region_that_has_caught_up_is_elected_again(how: str, third: str) -> None:
+    world = served(third=third)
     fall_behind(world, how)
     world.heal()
     world.run(7)
@@ -114,8 +120,9 @@ def test_a_region_that_has_caught_up_is_elected_again(how: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_old_candidacy_does_not_elect_a_stale_region() -> None:
-    world = served(witness=True)
+@WITHOUT_KEYS
+def test_an_old_candidacy_does_not_elect_a_stale_region(third: str) -> None:
+    world = served(third=third)
     fall_behind(world, "cut")
     node = world.regions["b"][0]
     node.grantor.adopt(replace_fields(node.table.begin(PREFIX, "b", 2, fenced=True), voters=tuple(world.regions)))
@@ -125,12 +132,14 @@ def test_an_old_candidacy_does_not_elect_a_stale_region() -> None:
 
 
 @pytest.mark.slow
-def test_a_stale_region_does_not_shorten_the_cut_of_a_planned_move() -> None:
-    world = served(witness=True)
+@WITHOUT_KEYS
+def test_a_stale_region_does_not_shorten_the_cut_of_a_planned_move(third: str) -> None:
+    world = served(third=third)
     fall_behind(world, "cut")
     cut = merge({}, *(node.store.applied for node in world.regions["a"]))
+    move = Move(PREFIX, 2, 0, "b", cut, voters=tuple(world.regions), acknowledged=True, last_writer="a")
     for node in world.nodes:
-        node.grantor.adopt(Move(PREFIX, 2, 0, "b", cut, voters=tuple(world.regions), acknowledged=True))
+        node.grantor.adopt(move)
     world.run(30)
     assert (world.home(), world.elections) == (None, [])
     world.heal()
@@ -139,9 +148,10 @@ def test_a_stale_region_does_not_shorten_the_cut_of_a_planned_move() -> None:
 
 
 @pytest.mark.slow
-def test_the_election_of_a_stale_region_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+@WITHOUT_KEYS
+def test_the_election_of_a_stale_region_is_found(third: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SyncReports, "may_succeed", lambda *_: True)
-    world = served(witness=True)
+    world = served(third=third)
     fall_behind(world, "cut")
     kill(world, "a")
     with pytest.raises(AssertionError, match="a stale region was elected"):

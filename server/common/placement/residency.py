@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from everwrite.crdt.database_keys import instance_id
+from everwrite.crdt.database_keys import client_key, database_number, database_of, instance_id
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.server.common.placement.region_paths import Paths, Topology
 
@@ -99,6 +99,14 @@ def excluded(rules: Rules, region: str) -> KeyFilter:
 def _writable(regions: Iterable[str]) -> KeyFilter:
     tags = {0, *map(_tag, regions)}
     return KeyFilter((), tags, lambda _number, tag, _prefix: tag in tags)
+
+
+def _keys_under(stored_prefix: bytes) -> KeyFilter:
+    """The global keys of a database, or those of a bucket in any database."""
+    database, bucket = database_number(database_of(stored_prefix)), client_key(stored_prefix)
+    return KeyFilter(
+        [bucket], (), lambda number, tag, prefix: not tag and database in (0, number) and prefix.startswith(bucket)
+    )
 
 
 def stored_nowhere(rules: Rules, regions: Collection[str]) -> KeyFilter:
@@ -224,6 +232,10 @@ class ResidencyPlan(msgspec.Struct, array_like=True, frozen=True):
         """The keys that `target` needs from the log of `author`, and that the copy of it at `relay` may lack."""
         return _holes(self.new if self.phase is Phase.DONE else self.old, self.new, author, relay, target)
 
+    def can_relay(self, stored_prefix: bytes, author: str, relay: str, target: str) -> bool:
+        """Whether the `holes` spare the keys of a database or bucket."""
+        return not (self.active and _overlap(self, stored_prefix, author, relay, target))
+
     def blocked_path(self, topology: Topology, regions: Collection[str]) -> str:
         """Why a hub of the topology cannot relay between two of these regions; empty if all can."""
         paths = Paths(topology)
@@ -235,6 +247,11 @@ class ResidencyPlan(msgspec.Struct, array_like=True, frozen=True):
 
 
 NO_PLAN: Final = ResidencyPlan()
+
+
+@lru_cache(maxsize=4096)
+def _overlap(plan: ResidencyPlan, stored_prefix: bytes, author: str, relay: str, target: str) -> bool:
+    return bool(plan.holes(author, relay, target) & _keys_under(stored_prefix))
 
 
 @lru_cache(maxsize=4096)

@@ -59,7 +59,8 @@ class Layout(NamedTuple):
 class HomeTable:
     """The table of a node in `region`. `configured`: the home of each bucket. `clock` times the leases, in seconds.
 
-    `residency` says which regions store the keys of each row; by default all do.
+    `residency` says which regions store the keys of each row; by default all do. `reports_sync()`: whether all nodes
+    report on the regions that are in sync with their homes (in_sync.py).
     """
 
     def __init__(
@@ -71,9 +72,10 @@ class HomeTable:
         *,
         residency: Residency | None = None,
         is_sharded: Callable[[str], bool] = lambda _region: False,
+        reports_sync: Callable[[], bool] = lambda: True,
     ) -> None:
         self.residency = Residency.without_rules(region) if residency is None else residency
-        self.is_sharded = is_sharded
+        self.is_sharded, self.reports_sync = is_sharded, reports_sync
         self._clock = clock
         self._store = store
         self.region = region
@@ -200,6 +202,19 @@ class HomeTable:
         # A new node gets these by its fills. Key states include the horizon, so a lower cut would taint them all.
         stable = {origin: min(at, newest.get(origin, 0)) for origin, at in stable_positions(self._store).items()}
         return {origin: at for origin, at in merge(common, stable).items() if at and region == owner} | written
+
+    def must_be_in_sync(self, move: Move, home: str, region: str) -> bool:
+        """Whether `region` could be elected after `home` by a voter that lacks keys of the move which both store."""
+        if region == home:
+            return False
+        if move.has_witness:
+            return True
+        plan = self.residency.plan
+        return self.reports_sync() and not all(plan.can_relay(move.prefix, home, each, region) for each in move.voters)
+
+    def measured_regions(self, move: Move) -> list[str]:
+        """The regions that `must_be_in_sync` to follow the home of a move."""
+        return [region for region in move.voting_regions if self.must_be_in_sync(move, move.region or "", region)]
 
     def stores_of(self, region: str) -> dict[int, str]:
         """The node of each store id of a region."""

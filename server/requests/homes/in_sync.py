@@ -1,8 +1,8 @@
-"""Keeps a witness from electing a region that lacks more than the home's last writes. Sans-I/O.
+"""Keeps a voter without a home's keys from electing a region that lacks more than the last writes. Sans-I/O.
 
-A witness adds nothing to a cut, so the other region's own log is all that the new home gets. Each node of the home
-therefore measures that region (`SyncMeter`) and reports on it in its lease requests. Voters keep the reports
-(`SyncReports`).
+A witness, or a region that residency rules exclude, has no writes to give the new home, which then has only its own
+log. Each node of the home therefore measures the regions that could be elected in this way (`SyncMeter`), and reports
+on them in its lease requests. Voters keep the reports (`SyncReports`).
 
 Invariant: every lease is granted by a voter that any later election needs, and that voter has got the lease's report.
 Reports are not stored: a voter that was down has missed the later ones, so a stored report proves nothing.
@@ -17,10 +17,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from everwrite.crdt.tokens import lack_of
+from everwrite.server.common.settings.version import Release
+from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 
-__all__ = ["LAG_SECONDS_MAX", "SyncMeter", "SyncReports"]
+__all__ = ["LAG_SECONDS_MAX", "SYNC_REPORTS_SINCE", "SyncMeter", "SyncReports"]
 
+SYNC_REPORTS_SINCE: Final = Release(0, 6)
 LAG_SECONDS_MAX: Final = 5.0
 # Nodes report on their own logs, each once a second. One node's good report must not hide another's bad one.
 AGREEMENT_SECONDS: Final = 2.0
@@ -64,7 +67,8 @@ class _Heard:
 class SyncReports:
     """What a voter has heard from the homes since it started."""
 
-    def __init__(self) -> None:
+    def __init__(self, table: HomeTable) -> None:
+        self._table = table
         self._heard: dict[bytes, _Heard] = {}
 
     def note(self, now: float, move: Move, in_sync: Mapping[str, bool]) -> None:
@@ -76,8 +80,8 @@ class SyncReports:
 
     def may_succeed(self, move: Move, region: str) -> bool:
         """Whether a region has the writes to follow the home of a move, or the last home before a candidacy."""
-        home = move.last_writer if move.cut is None else move.region
-        if not move.has_witness or region == home:
+        home = move.last_home
+        if not self._table.must_be_in_sync(move, home, region):
             return True
         if (heard := self._heard.get(move.prefix)) is None or heard.move.region != home:
             return False

@@ -234,7 +234,7 @@ class LeaseAgent:
 
 
 def _staleness(region: str | None) -> str:
-    """Why a witness would not elect the `region`, and what to do; empty without one."""
+    """Why the voters would not elect the `region`, and what to do; empty without one."""
     if region is None:
         return ""
     return (

@@ -4,7 +4,7 @@ Invariants:
 - A prefix is promised to one region at a time. It passes to another once the promise has expired, or by a move that
   every node has acknowledged.
 - A voter grants only the newest move that it knows, and has stored that move and the promise before it answers.
-- Where a witness votes, only a region that the home has reported to be in sync wins a poll or a candidacy.
+- Where a voter lacks the keys, only a region that the home has reported to be in sync wins a poll or a candidacy.
 - A restart extends a stored promise by a full lease. Without a stored promise, the voter grants nothing for as long.
 """
 
@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from everwrite.api.database import Database
+from everwrite.server.common.settings.global_config import region_of
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.in_sync import SyncReports
 from everwrite.server.requests.homes.moves import Move, Order
@@ -32,7 +33,7 @@ _PROMISES: Final = b"home-lease/"
 class HomeLeaseRequest(msgspec.Struct, array_like=True, frozen=True):
     """`wanted`: the moves to the sender's region; one without a cut is a candidacy, which gets no promise.
 
-    `polled`: the moves whose home the sender would replace. If a witness votes on any move, `region` is the
+    `polled`: the moves whose home the sender would replace. From cluster version 0.6 on, `region` is the
     sender's, and `in_sync` its `SyncMeter.report`.
     """
 
@@ -72,7 +73,7 @@ class HomeGrantor:
     ) -> None:
         self._trusts_store = trusts_store
         self._store, self._table, self._changed = store, table, changed
-        self._started_at, self._reports = now, SyncReports()
+        self._started_at, self._reports = now, SyncReports(table)
         self._promises: dict[bytes, _Promise] = {}
         self._stored: dict[bytes, Order] = {}
         # By prefix: its newest move, and since when it is known.
@@ -97,17 +98,20 @@ class HomeGrantor:
                 agrees = self._grant(now, move)
             if agrees:
                 granted.append(move.prefix)
-        needs_applied = any(move.cut is None or move.has_witness for move in request.wanted)
+        needs_applied = any(move.cut is None or self._table.measured_regions(move) for move in request.wanted)
         return HomeVote(list(members), granted, newer, dict(self._store.applied) if needs_applied else {})
 
     def stale(self) -> dict[bytes, str]:
-        """By prefix, a region that this voter would not elect, because it may lack the home's writes."""
-        return {
-            move.prefix: region
-            for move in self._table.automatic()
-            for region in move.voting_regions
-            if not self._reports.may_succeed(move, region)
-        }
+        """The prefixes of which every possible successor may lack the home's writes, each with one of these."""
+        found, table = {}, self._table
+        for move in table.automatic():
+            if table.region not in map(region_of, move.voters):
+                continue  # only voters get the reports
+            others = (name for name in move.voting_regions if name != move.last_home)
+            successors = [name for name in others if table.residency.keeps(name, move.prefix)]
+            if successors and not any(self._reports.may_succeed(move, name) for name in successors):
+                found[move.prefix] = successors[0]
+        return found
 
     def adopt(self, move: Move) -> None:
         """Store the newest move of a prefix durably. Raises what writing to the store raises."""

@@ -86,7 +86,7 @@ class HomeHolder:
         self._lacks: dict[bytes, tuple[object, float]] = {}
         # By region, when the first of its unanswered rounds was sent.
         self._unanswered: dict[str, float] = {}
-        # While this region has a home on which a witness votes.
+        # While there are `_successors`.
         self._meter: SyncMeter | None = None
 
     def tick(self, now: float, standing: Standing) -> Round | None:
@@ -110,7 +110,7 @@ class HomeHolder:
         self._meter = (self._meter or SyncMeter(now)) if successors else None
         if not (moves := [*request.wanted, *request.polled, *probed]):
             return None
-        if any(move.has_witness for move in moves):
+        if self._table.reports_sync() or any(move.has_witness for move in moves):
             in_sync = self._meter.report(now, successors) if self._meter else {}
             request = replace(request, region=self._region, in_sync=in_sync)
         is_settled = not probed and request.in_sync.keys() == successors and all(map(self._table.holds_lease, moves))
@@ -124,9 +124,9 @@ class HomeHolder:
         return self._last
 
     def _successors(self) -> set[str]:
-        """The regions that a witness could elect in place of this one."""
-        own = (move for move in self._table.automatic() if move.has_witness and move.region == self._region)
-        return {region for move in own for region in move.voting_regions} - {self._region}
+        """The regions that a voter without the keys could elect in place of this one."""
+        own = (move for move in self._table.automatic() if move.region == self._region)
+        return {region for move in own for region in self._table.measured_regions(move)}
 
     def _written(self) -> dict[int, int]:
         """This node's positions in those of its region's logs that it can pass on."""
@@ -199,8 +199,9 @@ class HomeHolder:
         return now < self._lacks[move.prefix][1] + STALL_SECONDS
 
     def _may_stand(self, move: Move, standing: Standing) -> bool:
-        if move.has_witness and move.acknowledged and move.region == self._region:
-            # It has stalled on a planned move. With the witness it would drop the old home's backlog from the cut.
+        has_stalled = move.acknowledged and move.region == self._region
+        if has_stalled and (move.has_witness or self._table.must_be_in_sync(move, move.last_writer, self._region)):
+            # Elected by a voter without the keys, it would drop the old home's backlog from the planned move's cut.
             return False
         stores = self._table.residency.keeps(self._region, move.prefix)
         return standing.eligible and self._region in move.voters and stores

@@ -105,6 +105,11 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
         return self.epoch, self.by, self.cut is not None
 
     @property
+    def last_home(self) -> str:
+        """Its region once it is complete, and until then its `last_writer`."""
+        return self.last_writer if self.cut is None else self.region or ""
+
+    @property
     def next_voters(self) -> tuple[str, ...]:
         """Its voters once it is complete."""
         return self.voters if self.intent is None else self.intent.voters

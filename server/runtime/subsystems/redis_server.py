@@ -15,6 +15,7 @@ from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.in_sync import SYNC_REPORTS_SINCE
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.reactor.frontend import Frontend
@@ -39,6 +40,7 @@ def home_table_of(core: Core) -> HomeTable:
         trio.current_time,
         residency=core.membership.residency,
         is_sharded=lambda name: (ring := core.membership.ring_of(name)) is not None and ring.sharded,
+        reports_sync=lambda: core.replicator.version.current.release >= SYNC_REPORTS_SINCE,
     )
 
 

@@ -14,10 +14,14 @@ from functools import partial
 from itertools import count, product
 from typing import Any, Final
 
+import msgspec
+
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
+from everwrite.server.common.placement.residency import ResidencyPlan, Rule
 from everwrite.server.common.settings.global_config import WITNESS_NODE, voter
 from everwrite.server.control.witness.voter import Witness
+from everwrite.server.replication.protocol.system_entries import OriginEntry
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeLeaseRequest, HomeVote
 from everwrite.server.requests.homes.lease_holder import TICK_SECONDS, HomeHolder, Round, Standing
@@ -29,6 +33,9 @@ FAILOVER_SECONDS: Final = 10.0
 LOSS_SECONDS_MAX: Final = 10.0
 # The first name, so that it would have the first turn in elections.
 WITNESS: Final = voter("W", WITNESS_NODE, 7)
+# A data region that may not store the keys. Its positions cover placeholders, which it passes to no other region.
+EXCLUDED: Final = "X"
+_EXCLUDING: Final = ResidencyPlan(1, new=(Rule(0, PREFIX, ("a", "b")),))
 
 
 class _Store:
@@ -75,6 +82,9 @@ class Node:
         self.alive, self.run, self.offset = True, self.run + 1, self.world.rng.uniform(-1000, 1000)
         self.store.entries = dict(self.store.committed)
         self.table = HomeTable(self.store, self.region, {}, self.clock)
+        if self.world.third == EXCLUDED:
+            residency = self.table.residency
+            residency.plan, residency.active, residency._database = _EXCLUDING, True, self.store
         self.grantor = HomeGrantor(self.store, self.table, self.clock(), self.table.refresh)
         self.holder = HomeHolder(
             self.store, self.table, self.grantor, region=self.region, timestamp=self.timestamp,
@@ -119,7 +129,8 @@ class Node:
         linked = [node for node in world.nodes if node.alive and world.passes(node, self)]
         if not self.lagging:
             source = world.rng.choice([node for node in linked if node.region != WITNESS])
-            self.store.applied = merge(self.store.applied, source.store.applied)
+            if source.region != EXCLUDED or self.region == EXCLUDED:
+                self.store.applied = merge(self.store.applied, source.store.applied)
             self.table.learn(source.table.known())
         for move in self.table.served():
             self.table.end_fences(move, move.fences)
@@ -165,26 +176,31 @@ class WitnessNode(Node):
 
 
 class World:
-    """Three to five regions of one or three nodes, or two of three and a `witness`. The home begins in `a`."""
+    """Three to five regions of one or three nodes, or two of three and a `third` voter without keys.
 
-    def __init__(self, seed: int, *, witness: bool = False) -> None:
-        self.seed, self.rng, self.now = seed, random.Random(seed), 0.0
+    That is WITNESS or EXCLUDED. The home begins in `a`.
+    """
+
+    def __init__(self, seed: int, third: str = "") -> None:
+        self.seed, self.third, self.rng, self.now = seed, third, random.Random(seed), 0.0
         self.elections: list[Move] = []
         self.cuts: set[tuple[str, str]] = set()
         self.loss, self.delay_max = 0.0, 0.15
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = count(1)
-        self.data_regions = "ab" if witness else "abcde"[: self.rng.choice([3, 3, 4, 5])]
+        self.data_regions = "ab" if third else "abcde"[: self.rng.choice([3, 3, 4, 5])]
         self.regions = {
             region: [
-                Node(self, region, at, next(self._numbers))
-                for at in range(3 if witness else self.rng.choice([1, 1, 3]))
+                Node(self, region, at, next(self._numbers)) for at in range(3 if third else self.rng.choice([1, 1, 3]))
             ]
             for region in self.data_regions
         }
-        if witness:
-            self.regions[WITNESS] = [WitnessNode(self, WITNESS, 0, next(self._numbers))]
+        if third:
+            self.regions[third] = [(WitnessNode if third == WITNESS else Node)(self, third, 0, next(self._numbers))]
         self.nodes = [node for nodes in self.regions.values() for node in nodes]
+        for node, author in product(self.nodes, self.nodes) if third == EXCLUDED else ():
+            entry = msgspec.msgpack.encode(OriginEntry(author.region, author.name))
+            node.store.system_set(b"origin/%x" % (author.store.store_id << 16), entry)
         self._checked: set[Order] = set()
         self._served: dict[str, Order] = {}
         self._last: str | None = None
@@ -235,7 +251,7 @@ class World:
         by = next(self._numbers)
         for node in stopped:
             node.grantor.adopt(Move(PREFIX, epoch, by, region))
-        cut = merge({}, *(node.store.applied for node in stopped if node.region != WITNESS))
+        cut = merge({}, *(node.store.applied for node in stopped if node.region != self.third))
         move = Move(PREFIX, epoch, by, region, cut, voters=tuple(self.regions), acknowledged=not force)
         for node in told:
             node.grantor.adopt(move)
@@ -266,14 +282,14 @@ class World:
             # An operator's move merges late writes, also those of a home that has not heard of it.
             self._last = node.region if move.order[:2] >= self._ordered else None
             self._served[node.region] = max(move.order, self._served.get(node.region, move.order))
-            if move in self.elections and move.has_witness and move.order not in self._checked:
+            if move in self.elections and self.third and move.order not in self._checked:
                 self._checked.add(move.order)
                 self._check_loss(move, where)
             lack = lack_of(node.store.applied, self._owed[move.order[:2]])
             assert lack is None, f"{where}: {node.name} lacks writes that a majority held"
 
     def _check_loss(self, move: Move, where: str) -> None:
-        """Beside a witness, an election sets aside only the last seconds of the former home's writes."""
+        """With a voter without keys, an election sets aside only the last seconds of the former home's writes."""
         for node in self.regions[move.last_writer] if move.last_writer != move.region else ():
             cut = (move.cut or {}).get(node.store.store_id << 16, 0)
             lost = [at for timestamp, at in node.written if timestamp > cut]
@@ -283,8 +299,11 @@ class World:
         def median(positions: list[int]) -> int:
             return sorted(positions, reverse=True)[len(positions) // 2]
 
+        def held(node: Node, origin: int) -> int:
+            return 0 if node.region == EXCLUDED else node.store.applied.get(origin, 0)
+
         return {
-            origin: median([median([n.store.applied.get(origin, 0) for n in each]) for each in self.regions.values()])
+            origin: median([median([held(node, origin) for node in each]) for each in self.regions.values()])
             for origin in (node.store.store_id << 16 for node in self.nodes)
         }
 
@@ -318,9 +337,9 @@ def _fault(world: World) -> None:
             world.move(rng.choice(world.data_regions), force=kind == "force")
 
 
-def storm(seed: int, episodes: int = 8, *, witness: bool = False) -> World:
+def storm(seed: int, episodes: int = 8, *, third: str = "") -> World:
     """Bursts of random faults. Once they are healed, the loss of the home must be over within FAILOVER_SECONDS."""
-    world = World(seed, witness=witness)
+    world = World(seed, third)
     world.run(7)
     assert world.home() == "a", f"seed {seed}: the first home does not serve"
     for _ in range(episodes):

@@ -9,6 +9,7 @@ import trio
 
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ConfigError, Unavailable
+from everwrite.server.common.placement.residency import ResidencyPlan, Rule
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import check
 from everwrite.server.control.witness.voter import Witness
@@ -174,6 +175,62 @@ def test_a_new_witness_becomes_a_voter_and_the_status_reports_a_stale_region() -
         assert world.writers() == ["b0"]
 
     play("a0 b0", main)
+
+
+def restrict(world: World, *rules: Rule) -> None:
+    for node in world.nodes.values():
+        node.homes.table.residency._database = node.leases._store
+        node.homes.table.residency.plan, node.homes.table.residency.active = ResidencyPlan(1, new=rules), True
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rule", "successor"),
+    [
+        (Rule(0, b"jobs:", ("a", "b")), None),
+        (Rule(0, b"jo", ("a", "b")), None),
+        (Rule(0, b"jobs:eu:", ("a", "b")), "c0"),
+        (Rule(3, b"", ("a", "b")), "c0"),
+        (Rule(0, b"other:", ("a", "b")), "b0"),
+        (Rule(0, b"jobs:eu:", ("a", "c")), "b0"),
+    ],
+    ids=str,
+)
+def test_a_region_that_lacks_keys_of_a_home_elects_no_stale_region_that_stores_them(rule, successor) -> None:
+    async def main(world: World) -> None:
+        await world.nodes["a0"].mover.move(b"jobs:", "a", automatic=True)
+        await settle(world, 6)
+        restrict(world, rule)
+        await settle(world, 6)
+        assert [node.leases.problems() for node in world.nodes.values()] == [[]] * 3
+        world.stores["a0"].system_set(b"unreplicated", b"1")
+        world.stores["a0"].commit()
+        await trio.sleep(7)
+        world.kill("a0")
+        await settle(world, 12)
+        assert world.writers() == [successor] * bool(successor)
+        if not successor:
+            assert "b is not known to be within 5 s" in world.nodes["b0"].leases.problems()[0]
+
+    play("a0 b0 c0", main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("finalized", [True, False])
+def test_a_restricted_home_fails_over_also_before_its_nodes_report(finalized) -> None:
+    async def main(world: World) -> None:
+        restrict(world, Rule(0, b"jobs:", ("a", "b")))
+        for node in world.nodes.values():
+            node.homes.table.reports_sync = lambda: finalized
+        await world.nodes["a0"].mover.move(b"jobs:", "a", automatic=True)
+        await settle(world, 7)
+        assert [node.leases.problems() for node in world.nodes.values()] == [[]] * 4
+        assert world.nodes["a0"].leases._holder._last.request.in_sync == ({"b": True} if finalized else {})
+        world.kill("a0")
+        await settle(world, 10)
+        assert world.writers() == ["b0"]
+
+    play("a0 b0 c0 d0", main)
 
 
 def test_the_status_reports_a_home_whose_successors_are_all_drained():
