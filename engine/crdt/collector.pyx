@@ -18,7 +18,7 @@ from everwrite.crdt.state cimport (
     element_encode, element_free, element_init, element_key, head_deadline, head_decode, head_encode, head_free,
     head_init, put_entry_key, row_live,
 )
-from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes
+from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes, shows_missed_ttl
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport Collected, CompactionFilter
 from everwrite.storage.merge_iterator cimport (
@@ -214,11 +214,11 @@ cdef class Collector(CompactionFilter):
             ):
                 self.head.has_expiry = False
                 changed = True
-            if self.head.has_register and self.head.tombstone:
+            if self.head.has_register and self.head.tombstone and not shows_missed_ttl(&self.head):
                 self.head.has_register = self.head.tombstone = False
                 self.head.has_lost = False
                 changed = True
-            if self.head.replacement.dot.timestamp:
+            if self.head.replacement.dot.timestamp and not self.head.tombstone:
                 # Every concurrent replacement has arrived, and lost.
                 self.head.replacement.dot.timestamp = 0
                 changed = True

@@ -6,7 +6,7 @@ from everwrite.crdt.ttl.lifetimes cimport add_ttl_write, join_lifetimes, newest_
 from everwrite.crdt.state cimport (
     Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, rows_find, rows_insert,
 )
-from everwrite.crdt.ttl.ttl_writes cimport join_ttl_write, join_ttl_writes
+from everwrite.crdt.ttl.ttl_writes cimport add_reset_context, join_ttl_write, join_ttl_writes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
@@ -217,13 +217,25 @@ cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
     return Outcome.UNCHANGED
 
 
+cdef int _join_records(Head* mine, const Head* theirs) noexcept nogil:
+    cdef Dot reset = theirs.lifetimes.reset.dot
+    cdef bint is_collected = _covers(mine.rows, mine.size, reset) and not (
+        mine.has_lifetimes and dot_compare(mine.lifetimes.reset.dot, reset) >= 0
+    )
+    cdef int status = join_lifetimes(mine, theirs.lifetimes)
+    # An old state may lack the restart that had followed its delete, and must not bring back a TTL.
+    if status >= 0 and is_collected:
+        add_reset_context(&mine.lifetimes.unseen, Dot(0, reset.timestamp))
+    return status
+
+
 cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     """All of a head but the element counts and the replacement, which are joined with the elements."""
     cdef int outcome = Outcome.UNCHANGED
     cdef Collection* held
     cdef int status
     cdef int i
-    if theirs.has_lifetimes and (status := join_lifetimes(mine, theirs.lifetimes)) < 0:
+    if theirs.has_lifetimes and (status := _join_records(mine, theirs)) < 0:
         return status
     if mine.has_lifetimes and not theirs.has_lifetimes:
         add_ttl_write(mine.lifetimes, newest_ttl_write(theirs))

@@ -253,6 +253,7 @@ cdef fixed_t decimal_sum(Slice base, const Row* rows, size_t size) noexcept nogi
 # Found or inserted; NULL when out of memory.
 cdef Collection* head_collection(Head* head, int kind) noexcept nogil
 cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expiry isn't looked at
+cdef int64_t head_missed_deadline(const Head* head) noexcept nogil   # see `lifetimes.ttl_missed_by_delete`
 cdef Dot head_ttl_dot(const Head* head) noexcept nogil           # the update that has set or cleared it
 cdef int head_reserve_ttls(Head* head) noexcept nogil            # OK, ERR_MEMORY
 
@@ -337,9 +338,11 @@ cdef inline bint head_string_live(const Head* head) noexcept nogil:
 
 cdef inline int64_t head_deadline(const Head* head) noexcept nogil:
     """The effective expiry time; 0: none."""
-    # A register written after the deadline was set has cleared it.
-    if not head.has_expiry or (head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0):
+    if not head.has_expiry:
         return 0
+    # A newer SET has cleared the TTL. Updates that survive a delete keep it.
+    if head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0:
+        return head_missed_deadline(head) if head.has_lifetimes else 0
     return head.deadline
 
 

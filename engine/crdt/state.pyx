@@ -9,7 +9,9 @@ from libc.string cimport memmove, memset
 
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.ttl.lifetimes cimport head_lifetimes, lifetimes_decode, lifetimes_encode, lifetimes_free
+from everwrite.crdt.ttl.lifetimes cimport (
+    head_lifetimes, lifetimes_decode, lifetimes_encode, lifetimes_free, ttl_missed_by_delete,
+)
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice, put_u8, put_u64,
     put_varint, reader_left, reader_of, slice_of,
@@ -534,6 +536,10 @@ cdef int head_kind(const Head* head) noexcept nogil:
             best = head.collections[i].newest
             kind = head.collections[i].kind
     return Kind.KIND_STRING if kind == Kind.KIND_BITS else kind
+
+
+cdef int64_t head_missed_deadline(const Head* head) noexcept nogil:
+    return ttl_missed_by_delete(head).deadline
 
 
 cdef Dot head_ttl_dot(const Head* head) noexcept nogil:

@@ -22,9 +22,10 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
     SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Row, element_decode, element_encode, element_free,
-    element_init, head_decode, head_encode, head_free, head_init,
+    element_init, head_deadline, head_decode, head_encode, head_free, head_init,
 )
 from everwrite.crdt.ttl.field_ends cimport is_field_end
+from everwrite.crdt.ttl.lifetimes cimport shows_missed_ttl
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
@@ -263,6 +264,8 @@ cdef class Restamper:
         cdef bytes value
         cdef int i
         check(head_decode(head, stored))
+        if shows_missed_ttl(head):      # which needs the lifetime record
+            head.deadline, head.expiry_dot = head_deadline(head), head.dot
         if head.has_register:
             self._dot(&head.dot)
             head.rank = self.timestamp(0, head.rank)
@@ -282,7 +285,7 @@ cdef class Restamper:
         head.replacement.after = self.timestamp(head.replacement.dot.origin, head.replacement.after)
         self._dot(&head.replacement.dot)
         self._dot(&head.deleted)
-        head.has_lifetimes = False      # it only guides repairs, and its states have timestamps too
+        head.has_lifetimes = False      # its states have timestamps too
         for i in range(head.collection_count):
             self._dot(&head.collections[i].newest)
         self._rows(head.rows, head.size, True)

@@ -56,6 +56,10 @@ cdef TtlWrite explicit_ttl(const Head* head) noexcept nogil
 cdef bint is_unseen_ttl(const Head* head, Dot write) noexcept nogil      # by every reset that has a record
 # Whether a write that survivors relied on is a SET, which only a repair can bring into the record.
 cdef bint is_unlisted_ttl(const Head* head, TtlWrite held) noexcept nogil
+cdef bint is_newest_write_a_delete(const Head* head) noexcept nogil    # with a record, and no restart has followed it
+# The newest explicit write if such a delete has not seen it, and has no TTL of its own; else timestamp 0.
+cdef TtlWrite ttl_missed_by_delete(const Head* head) noexcept nogil
+cdef bint shows_missed_ttl(const Head* head) noexcept nogil        # that write gives the key its TTL
 cdef Dot newest_reset(const Head* head) noexcept nogil
 cdef bint is_repaired(const Head* head) noexcept nogil             # the TTL is that of a repair
 # The TTL of the key if no update has survived its resets, and the write that gives it.

@@ -311,6 +311,8 @@ cdef bint collect_lifetimes(Head* head, const Vector* horizon) noexcept nogil:
     cdef bint is_explicit = head.has_expiry and dot_compare(head.expiry_dot, record.newest.dot) == 0
     cdef bint is_shown = is_explicit and head.ttl_count == 0 and head.deadline == record.newest.deadline
     cdef int i
+    if shows_missed_ttl(head) or not _is_stable_dot(record.restart, horizon):
+        return changed
     for i in range(record.unseen.count - 1):
         if not _is_stable_dot(record.unseen.writes[i].dot, horizon):
             return changed
@@ -333,6 +335,31 @@ cdef TtlWrite explicit_ttl(const Head* head) noexcept nogil:
     if head.has_register and not head.tombstone:
         value = _newer_dot(value, head_write_dot(head))
     return TtlWrite(value, 0, 0) if dot_compare(value, write.dot) > 0 else write
+
+
+cdef bint is_newest_write_a_delete(const Head* head) noexcept nogil:
+    return (
+        head.has_lifetimes and head.has_register and head.tombstone
+        and dot_compare(head.dot, head.lifetimes.reset.dot) == 0 and dot_compare(head.lifetimes.restart, head.dot) < 0
+    )
+
+
+cdef TtlWrite ttl_missed_by_delete(const Head* head) noexcept nogil:
+    cdef const Lifetimes* record = head.lifetimes
+    if not is_newest_write_a_delete(head) or record.reset.deadline:
+        return no_ttl_write()
+    cdef TtlWrite write = explicit_ttl(head)
+    raise_ttl_write(&write, record.dropped)
+    if (
+        write.deadline == 0 or write.dot.timestamp <= record.unseen.seen_upto
+        or dot_compare(write.dot, _newer_dot(record.reset_saw, record.restart)) <= 0
+    ):
+        return no_ttl_write()
+    return write
+
+
+cdef bint shows_missed_ttl(const Head* head) noexcept nogil:
+    return head.has_expiry and dot_compare(head.expiry_dot, head.dot) < 0 and ttl_missed_by_delete(head).deadline != 0
 
 
 cdef Dot newest_reset(const Head* head) noexcept nogil:
@@ -405,7 +432,8 @@ cdef TtlWrite ttl_after_resets(const Head* head) noexcept nogil:
             write.dot, _deadline_without_repairs(head, reset) if is_repaired(head) else head_deadline(head), 0
         )
     if not head.has_lifetimes or dot_compare(reset, record.reset.dot) != 0 or record.reset.deadline == 0:
-        return TtlWrite(reset, 0, 0)
+        write = ttl_missed_by_delete(head)
+        return write if write.deadline else TtlWrite(reset, 0, 0)
     return TtlWrite(record.dropped.dot, record.reset.deadline, 0)
 
 

@@ -13,8 +13,9 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, is_repaired, lifetimes_encode,
-    lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end, start_lifetimes, ttl_after_resets,
+    ENDED_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, is_newest_write_a_delete, is_repaired,
+    lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end, start_lifetimes,
+    ttl_after_resets,
 )
 from everwrite.crdt.ttl.ttl_writes cimport add_reset_context
 from everwrite.keys.elements cimport encode_elements
@@ -84,7 +85,9 @@ cdef void _begin_reset(Keyspace keys, Lifetimes* record, int64_t deadline_ms) no
 cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil:
     cdef Lifetimes record
     cdef const Head* head = &keys.head
-    if not (records_lifetimes(keys) and (head.has_expiry or head.has_lifetimes or head.replacement.dot.timestamp)):
+    if not records_lifetimes(keys):
+        return Status.OK
+    if not (head.has_expiry or head.has_lifetimes or head.replacement.dot.timestamp or _has_other_writers(keys)):
         return Status.OK
     _begin_reset(keys, &record, repeated_ms)
     record.deletion = record.reset.dot
@@ -113,6 +116,16 @@ cdef int record_restart(Keyspace keys) noexcept nogil:
         status = status or put_lifetime_end(&record.ends, &end)
         buffer_free(&state)
     return _put_lifetimes(keys, &record) or status
+
+
+cdef int record_creation(Keyspace keys) noexcept nogil:
+    """Unlike the survivors of a delete, a key that is written anew must not get a TTL that the delete has missed."""
+    cdef Lifetimes record
+    if not is_newest_write_a_delete(&keys.head):
+        return Status.OK
+    lifetimes_init(&record)
+    record.restart = _dot_of_delta(keys)
+    return _put_lifetimes(keys, &record)
 
 
 cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil:

@@ -357,14 +357,15 @@ cdef TtlWrite wanted_ttl(Keyspace keys, TtlWrite held) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef TtlWrite kept = ttl_of_survivors(head, held, keys.key_horizon()), wanted = kept
     cdef Dot restart = head.lifetimes.restart if head.has_lifetimes else Dot(0, 0)
-    cdef bint has_expired = has_passed(kept, keys.clock.now_ms())
+    cdef bint is_followed, has_expired = has_passed(kept, keys.clock.now_ms())
     # The updates that follow this store's own reset are no survivors, and expired ones are removed instead.
     if is_own(keys, newest_reset(head).origin):
         wanted = ttl_after_resets(head)
     elif dot_compare(restart, kept.dot) > 0 and (
         is_own(keys, restart.origin) or (has_expired and dot_compare(restart, head.lifetimes.reset_saw) > 0)
     ):
-        wanted = TtlWrite(restart, 0, 0)
+        is_followed = dot_compare(explicit_ttl(head).dot, restart) > 0
+        wanted = ttl_after_resets(head) if is_followed else TtlWrite(restart, 0, 0)
     elif has_expired:
         wanted = ttl_after_resets(head)
     if not is_repaired(head) or is_own(keys, head.expiry_dot.origin):
