@@ -3,6 +3,7 @@
 from libc.stdint cimport SIZE_MAX, uint64_t
 from libc.string cimport memcmp
 
+from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_raise,
 )
@@ -14,7 +15,7 @@ from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, Element, Head, Row, element_decode,
+    KIND_ENDED, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, Element, Head, Row, element_decode,
     element_encode, element_free, element_init, element_key, head_deadline, head_decode, head_encode, head_free,
     head_init, put_entry_key, row_live,
 )
@@ -320,6 +321,8 @@ cdef class Collector(CompactionFilter):
         if key.size < 6:
             return Collected.KEPT
         size = load_u32_big(key.data + 1)
+        if size + 6 + sizeof(Dot) == key.size and key.data[size + 5] == KIND_ENDED:
+            return _look_at_ended_state(self, slice_of(key.data + 5, size), dot_at(key.data + size + 6, 0))
         if size + 6 > key.size or not TRAITS[key.data[size + 5]].counters:
             return Collected.KEPT
         if element_decode(&self.element, merge_value(m)) < 0 or not _has_dead_totals(&self.element):
@@ -355,6 +358,13 @@ cdef class Collector(CompactionFilter):
                 self.settled = self._is_settled()
                 status = self._note_unsettled()
         return status if status < 0 else self.settled
+
+
+cdef int _look_at_ended_state(Collector self, Slice key, Dot end) noexcept nogil:
+    self._aim(key)
+    if self._is_spared(key) or not vector_covers(self.horizon, end.origin, end.timestamp):
+        return Collected.KEPT
+    return Collected.DROPPED
 
 
 cdef inline bint _has_dead_totals(const Element* element) noexcept nogil:

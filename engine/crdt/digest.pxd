@@ -14,6 +14,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector, vector_get
 from everwrite.crdt.state cimport (
+    KIND_ENDED,
     SPACE_USER,
     Collection,
     Element,
@@ -103,7 +104,7 @@ cdef inline Sum element_item(const Element* element, int kind, Slice name) noexc
     """What a live element adds to its head's sum; 0 when nothing of it is alive."""
     cdef DigestKey state
     cdef size_t i
-    if not element_live(element):
+    if kind == KIND_ENDED or not element_live(element):
         return no_sum()
     state.first = hash64(name, <uint64_t>0x8bb84b93962eacc9 + <uint64_t>kind)
     state.second = hash64(name, <uint64_t>0x4b33a62ed433d4a3 + <uint64_t>kind)

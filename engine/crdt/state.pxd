@@ -47,12 +47,13 @@ cdef enum Kind:
     KIND_JSON = 14
     KIND_BITS = 15            # no type: bit writes of the string; see types/strings/bit_writes.pxd
     KIND_BLOOM = 16
-    KIND_LAST = 16
+    KIND_ENDED = 17           # no type: large states of ended lifetimes; see keys/ttl/ended_states.pxd
+    KIND_LAST = 17
 
 cdef enum KindMask:
     # Bit k of an int stands for kind k.
     KINDS_MAX = 30
-    ELEMENT_KINDS = (2 << KIND_LAST) - 4
+    ELEMENT_KINDS = (2 << KIND_LAST) - 4 - (1 << KIND_ENDED)    # those whose elements are joined
 
 # When a score or expiry time replaces that of older, concurrent writes. An optional ninth byte of an element's value.
 cdef enum WriteCondition:

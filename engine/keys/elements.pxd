@@ -37,7 +37,7 @@ cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* par
 # The two halves of `encode_state`. Elements are appended from `place` on, while `into` is below `size_max`. A place is
 # a kind's byte and a name; NULL or empty: the first. 1 if an element is left, which `place` then names; 0; or an error.
 cdef int encode_head(Keyspace keys, Buffer* into, Dot dot) noexcept nogil
-cdef int encode_elements(Keyspace keys, Buffer* into, Buffer* place, size_t size_max) noexcept nogil
+cdef int encode_elements(Keyspace keys, Buffer* into, Buffer* place, size_t size_max, int mask=*) noexcept nogil
 
 
 cdef enum:

@@ -171,14 +171,14 @@ cdef int encode_head(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
     return Status.ERR_MEMORY if failed else Status.OK
 
 
-cdef int encode_elements(Keyspace keys, Buffer* into, Buffer* place, size_t size_max) noexcept nogil:
+cdef int encode_elements(Keyspace keys, Buffer* into, Buffer* place, size_t size_max, int mask=-1) noexcept nogil:
     cdef int first = place.data[0] if place != NULL and place.size else 0
     cdef int failed, kind, i, status = Status.OK
     cdef Walk walk
     cdef Slice name
     for i in range(keys.head.collection_count):
         kind = keys.head.collections[i].kind
-        if kind < first:
+        if kind < first or not mask >> kind & 1:
             continue
         status = _walk_states(keys, kind, &walk)
         if status >= 0 and kind == first:

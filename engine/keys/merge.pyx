@@ -44,9 +44,12 @@ from everwrite.keys.races.override_races cimport check_overridden_state, check_o
 from everwrite.keys.races.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.sizes cimport describe_head
+from everwrite.keys.ttl.ended_states cimport follow_ends_apart, has_ends_apart, list_ends_apart
 from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of, store_u64
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, reader_left, reader_of, slice_of, store_u64,
+)
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
@@ -145,8 +148,12 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
     cdef uint64_t hinted_before = hinted_elements(keys), created = 0
     cdef Row* row
+    cdef Buffer ends_apart
     cdef int status
+    buffer_init(&ends_apart)
     if keys.head.pack.kind and own_pack(keys) < 0:
+        return keys.errors.fail(Status.ERR_MEMORY)
+    if keys.head.has_lifetimes and list_ends_apart(&keys.head, &ends_apart) < 0:
         return keys.errors.fail(Status.ERR_MEMORY)
     keys.sizes.growth = keys.sizes.cleared = 0
     if deadline_before:
@@ -162,6 +169,9 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if keys.head.has_lifetimes:
         collect_lifetimes(&keys.head, keys.background())
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
+    if ends_apart.size or (keys.head.has_lifetimes and has_ends_apart(&keys.head)):
+        status = status if status < 0 else follow_ends_apart(keys, change, buffer_slice(&ends_apart))
+        buffer_free(&ends_apart)
     if keys.head.collection_count and TRAITS[keys.head.collections[keys.head.collection_count - 1].kind].recent:
         keys.lsm.format_version = max(keys.lsm.format_version, <int>RECENT_KINDS_MANIFEST_VERSION)
     if status >= 0 and keys.notes.losers.size:

@@ -5,6 +5,7 @@ from everwrite.keys.data_type cimport DataType
 
 from functools import cache
 
+from everwrite.keys.ttl.ended_states import EndedStatePart
 from everwrite.types.bloom.kind import BloomType
 from everwrite.types.bounded_counters.kind import BoundedCounterType
 from everwrite.types.hashes.kind import FieldTtlPart, HashType
@@ -20,7 +21,7 @@ from everwrite.types.strings.kind import BitsPart, StringType
 KINDS = (
     DataType(), StringType(), SetType(), HashType(), MultiType(), FlagType(), MaxType(), MinType(), HyperLogLogType(),
     BoundedCounterType(), SortedSetType(), ListType(), StreamType(), FieldTtlPart(), JsonType(), BitsPart(),
-    BloomType(),
+    BloomType(), EndedStatePart(),
 )
 install_kinds(KINDS)
 

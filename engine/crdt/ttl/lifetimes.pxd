@@ -14,8 +14,10 @@ from everwrite.crdt.state cimport Head, Lifetimes, TtlWrite
 from everwrite.util.coding cimport Buffer, Reader, Slice
 
 cdef enum:
-    ENDS_PER_ORIGIN = 3
-    ENDED_STATE_BYTES_MAX = 4096
+    # Of each origin's ends, so many of the oldest and of the newest are kept. A replica needs the first that it lacks.
+    KEPT_ENDS = 2
+    INLINE_STATE_BYTES_MAX = 4096       # in a head, which every write of the key stores again
+    ENDED_STATE_BYTES_MAX = 32 << 20
 
 cdef enum EndCause:
     KEY_EXPIRY = 0
@@ -28,9 +30,10 @@ cdef struct LifetimeEnd:
     Dot ttl                 # the write whose TTL had passed
     Dot previous            # the newest end that its writer had seen, unless that was stable
     int cause               # an `EndCause`
-    # The parts of the key's full state before it; of a large key only elements with unstable writes, and no head.
+    # The parts of the key's full state before it; of a huge key only elements with unstable writes, and no head.
     # Empty if all of it was stable.
     Slice state
+    bint is_apart           # `state` is empty, because a head has no room for it; see keys/ttl/ended_states.pxd
 
 
 cdef void lifetimes_init(Lifetimes* record) noexcept nogil
@@ -38,6 +41,7 @@ cdef void lifetimes_free(Lifetimes* record) noexcept nogil
 cdef int lifetimes_decode(Lifetimes* record, Slice stored) noexcept nogil
 cdef int lifetimes_encode(const Lifetimes* record, Buffer* into) noexcept nogil     # as a slice
 cdef bint lifetimes_are_valid(Slice stored) noexcept nogil
+cdef Slice ends_of_record(Slice stored) noexcept nogil                              # of a valid one
 cdef bint next_lifetime_end(Reader* ends, LifetimeEnd* end) noexcept nogil          # oldest first
 cdef int put_lifetime_end(Buffer* ends, const LifetimeEnd* end) noexcept nogil
 cdef Lifetimes* head_lifetimes(Head* head) noexcept nogil      # found or added; NULL when out of memory

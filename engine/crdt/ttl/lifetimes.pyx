@@ -15,13 +15,14 @@ from everwrite.crdt.ttl.ttl_writes cimport (
 )
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_bytes, get_slice, get_u8, get_u64, get_varint,
-    put_bytes, put_slice, put_u8, put_varint, reader_left, reader_of, store_u64, store_varint,
+    put_bytes, put_slice, put_u8, put_varint, reader_left, reader_of, slice_of, store_u64, store_varint,
 )
 from everwrite.util.status cimport Status
 
 cdef enum:
     RECORD_DOTS = 8
     LITERAL_DOT = 255
+    STATE_APART = 128       # added to the cause of an end
     # Of a record without its ends: a dot takes up to 17 bytes, and a varint 10.
     RECORD_BYTES_MAX = 17 * (RECORD_DOTS + RESET_CONTEXT_MAX) + 4 * 10 + 2 + 28 * UNSEEN_TTLS_MAX
 
@@ -158,6 +159,12 @@ cdef bint lifetimes_are_valid(Slice stored) noexcept nogil:
     return not r.failed
 
 
+cdef Slice ends_of_record(Slice stored) noexcept nogil:
+    cdef Reader r = reader_of(stored)
+    cdef Lifetimes record
+    return _read_record(&record, &r)
+
+
 cdef int lifetimes_decode(Lifetimes* record, Slice stored) noexcept nogil:
     cdef Reader r = reader_of(stored)
     cdef Slice ends = _read_record(record, &r)
@@ -188,13 +195,14 @@ cdef bint next_lifetime_end(Reader* ends, LifetimeEnd* end) noexcept nogil:
     end.ttl = _read_record_dot(ends)
     end.previous = _read_record_dot(ends)
     end.cause = get_u8(ends)
+    end.is_apart, end.cause = end.cause >= STATE_APART, end.cause & ~STATE_APART
     end.state = get_slice(ends)
     return not ends.failed
 
 
 cdef int put_lifetime_end(Buffer* ends, const LifetimeEnd* end) noexcept nogil:
     cdef int status = put_dot(ends, end.dot) or put_dot(ends, end.ttl) or put_dot(ends, end.previous)
-    return status or put_u8(ends, <uint8_t>end.cause) or put_slice(ends, end.state)
+    return status or put_u8(ends, <uint8_t>(end.cause + STATE_APART * end.is_apart)) or put_slice(ends, end.state)
 
 
 # ---- join ----
@@ -236,13 +244,19 @@ cdef inline Dot _newer_dot(Dot a, Dot b) noexcept nogil:
     return a if dot_compare(a, b) >= 0 else b
 
 
-cdef bint _is_superseded_end(const Lifetimes* record, const LifetimeEnd* end, Reader rest) noexcept nogil:
-    """Whether a delete has followed an end, or its origin has made too many later ones."""
-    cdef LifetimeEnd later
+cdef int _ends_of_origin(Reader ends, uint64_t origin) noexcept nogil:
+    cdef LifetimeEnd end
     cdef int count = 0
-    while next_lifetime_end(&rest, &later):
-        count += later.dot.origin == end.dot.origin
-    return count >= ENDS_PER_ORIGIN or dot_compare(end.dot, record.deletion) < 0
+    while next_lifetime_end(&ends, &end):
+        count += end.dot.origin == origin
+    return count
+
+
+cdef bint _is_superseded_end(const Lifetimes* record, Dot end, Reader earlier, Reader later) noexcept nogil:
+    """Whether a delete has followed an end, or its origin has made enough others before and after it."""
+    return dot_compare(end, record.deletion) < 0 or (
+        _ends_of_origin(later, end.origin) >= KEPT_ENDS and _ends_of_origin(earlier, end.origin) >= KEPT_ENDS
+    )
 
 
 cdef bint _drop_ends(Lifetimes* record, const Vector* horizon) noexcept nogil:
@@ -253,7 +267,7 @@ cdef bint _drop_ends(Lifetimes* record, const Vector* horizon) noexcept nogil:
     cdef LifetimeEnd end
     while next_lifetime_end(&r, &end):
         if not (
-            _is_superseded_end(record, &end, r) if horizon == NULL
+            _is_superseded_end(record, end.dot, reader_of(slice_of(record.ends.data, kept)), r) if horizon == NULL
             else vector_covers(horizon, end.dot.origin, end.dot.timestamp)
         ):
             memmove(record.ends.data + kept, start, r.at - start)
@@ -272,6 +286,8 @@ cdef int _join_ends(Buffer* mine, Slice theirs) noexcept nogil:
     buffer_init(&both)
     while status == Status.OK and (has_left or has_right):
         order = dot_compare(left.dot, right.dot) if has_left and has_right else -1 if has_left else 1
+        if order > 0 and right.state.size > INLINE_STATE_BYTES_MAX:
+            right.state.size, right.is_apart = 0, True
         status = put_lifetime_end(&both, &left if order <= 0 else &right)
         if order <= 0:
             has_left = next_lifetime_end(&held, &left)

@@ -185,6 +185,10 @@ cdef int _check_surviving_ttl(
         return ASSUMED_TTL
     if effects.overwrites and head_kind(&keys.head) == KIND_MULTI:
         return ASSUMED_TTL * (is_own and before.deadline != 0 and deadline == 0)
+    # The delete that the SET follows had missed the TTL.
+    if effects.overwrites and before.deadline and keys.head.has_lifetimes:
+        if before.dot.timestamp < effects.over == keys.head.lifetimes.reset.dot.timestamp:
+            return ASSUMED_TTL
     if effects.overwrites:
         return ASSUMED_TTL * (0 < before.deadline <= <int64_t>(change.dot.timestamp >> 16) or (
             max(effects.over, vector_get(keys.key_horizon(), before.dot.origin))

@@ -1,23 +1,24 @@
 """Adding to the lifetime record; see lifetime_writes.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_HEAD, PART_LIFETIMES, Change, change_parse
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers, vector_get
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_FIELD_TTL, KIND_STRING, SPACE_USER, Collection, ContextWalk, Element, Head, Lifetimes, Row,
-    TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted, head_find, head_free,
-    head_init, head_kind, head_row, row_live,
+    ELEMENT_KINDS, KIND_BITS, KIND_FIELD_TTL, KIND_STRING, SPACE_USER, Collection, ContextWalk, Element, Head,
+    Lifetimes, Row, TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted,
+    head_find, head_free, head_init, head_kind, head_row, row_live,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, is_newest_write_a_delete, is_repaired,
-    lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end, start_lifetimes,
-    ttl_after_resets,
+    ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl,
+    is_newest_write_a_delete, is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end,
+    put_lifetime_end, start_lifetimes, ttl_after_resets,
 )
 from everwrite.crdt.ttl.ttl_writes cimport add_reset_context
+from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.elements cimport encode_elements
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -25,6 +26,10 @@ from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of,
 )
 from everwrite.util.status cimport Status
+
+cdef enum:
+    CONNECTED_STATE_BYTES_MAX = 256 << 10
+    LAG_MS = 5000       # updates normally become stable sooner
 
 
 cdef bint _has_met_other_stores(Keyspace keys) noexcept nogil:
@@ -98,7 +103,7 @@ cdef int record_restart(Keyspace keys) noexcept nogil:
     cdef Lifetimes record
     cdef LifetimeEnd end
     cdef Buffer state
-    cdef int status = Status.OK
+    cdef int cause, status = Status.OK
     if not records_lifetimes(keys):
         return status
     _begin_reset(keys, &record, 0)
@@ -110,9 +115,8 @@ cdef int record_restart(Keyspace keys) noexcept nogil:
         record.ended = record.dropped.dot
         buffer_init(&state)
         status = put_ended_state(keys, &state)
-        end = LifetimeEnd(record.restart, record.ended, newest_lifetime_end(keys), KEY_EXPIRY, buffer_slice(&state))
-        if head_evicted(&keys.head):
-            end.cause = KEY_EVICTION
+        cause = KEY_EVICTION if head_evicted(&keys.head) else KEY_EXPIRY
+        end = LifetimeEnd(record.restart, record.ended, newest_lifetime_end(keys), cause, buffer_slice(&state), False)
         status = status or put_lifetime_end(&record.ends, &end)
         buffer_free(&state)
     return _put_lifetimes(keys, &record) or status
@@ -148,7 +152,7 @@ cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil:
 
 cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state) noexcept nogil:
     cdef Lifetimes record
-    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, KEY_EXPIRY, state)
+    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, KEY_EXPIRY, state, False)
     lifetimes_init(&record)
     cdef int status = put_lifetime_end(&record.ends, &end)
     return _put_lifetimes(keys, &record) or status
@@ -230,7 +234,7 @@ cdef bint _may_have_unstable_elements(Keyspace keys, int kind) noexcept nogil:
     return False
 
 
-cdef int _put_unstable_elements(Keyspace keys, Buffer* into) noexcept nogil:
+cdef int _put_unstable_elements(Keyspace keys, Buffer* into, size_t size_max) noexcept nogil:
     """Of a key that is too large to be kept whole: the first of the elements that other replicas may lack."""
     cdef int kind = KIND_BITS if head_kind(&keys.head) == KIND_STRING else head_kind(&keys.head)
     cdef size_t fitting = 0
@@ -245,7 +249,7 @@ cdef int _put_unstable_elements(Keyspace keys, Buffer* into) noexcept nogil:
             status = _put_element_state(keys, kind, name, &keys.their_element, into)
             if TRAITS[kind].expiring and keys.head.field_deadline:
                 status = status or _put_ttl_of_field(keys, name, &keys.their_element, into)
-            fitting = into.size if into.size <= ENDED_STATE_BYTES_MAX else fitting
+            fitting = into.size if into.size <= size_max else fitting
     walk_free(&walk, keys.lsm)
     into.size = fitting
     return min(status, 0)
@@ -262,18 +266,41 @@ cdef bint _has_unstable_write(const Element* element, const Vector* horizon) noe
     return False
 
 
+cdef size_t _ended_state_limit(Keyspace keys) noexcept nogil:
+    """A large state delays the write and is sent to every replica, so that is done only while one of them lags."""
+    cdef int64_t lagging_ms = keys.clock.now_ms() - <int64_t>LAG_MS
+    cdef size_t i, limit = CONNECTED_STATE_BYTES_MAX
+    cdef size_t used = keys.log.group.size + keys.log.borrowed_bytes + keys.delta.size
+    cdef uint64_t stable
+    for i in range(keys.head.size):
+        stable = vector_get(keys.key_horizon(), keys.head.rows[i].origin)
+        if stable < keys.head.rows[i].context and <int64_t>(stable >> 16) < lagging_ms:
+            limit = ENDED_STATE_BYTES_MAX
+    # It must not make a transaction too large.
+    return limit if used + limit <= GROUP_BYTES_LIMIT // 2 else <size_t>INLINE_STATE_BYTES_MAX
+
+
+cdef bint _may_fit_ended_state(const Head* head, size_t size_max) noexcept nogil:
+    cdef uint64_t size = head.value.size
+    cdef int i
+    for i in range(head.collection_count):
+        size += head.collections[i].count * sizeof(Dot)
+    return size < size_max
+
+
 cdef int put_ended_state(Keyspace keys, Buffer* into) noexcept nogil:
     cdef Head copy
     if not _is_state_needed(keys):
         return Status.OK
+    cdef size_t limit = _ended_state_limit(keys)
     cdef int status = 1
-    if keys.head.value.size < ENDED_STATE_BYTES_MAX:
+    if _may_fit_ended_state(&keys.head, limit):
         head_init(&copy)
-        status = _put_ended_head(keys, &copy, into) or encode_elements(keys, into, NULL, ENDED_STATE_BYTES_MAX)
+        status = _put_ended_head(keys, &copy, into) or encode_elements(keys, into, NULL, limit, ELEMENT_KINDS)
         head_free(&copy)
-    if status > 0 or (status == 0 and into.size > ENDED_STATE_BYTES_MAX):
+    if status > 0 or (status == 0 and into.size > limit):
         into.size = 0
-        status = _put_unstable_elements(keys, into)
+        status = _put_unstable_elements(keys, into, limit)
     if status:
         into.size = 0
     return min(status, 0)

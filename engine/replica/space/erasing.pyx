@@ -18,6 +18,7 @@ from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_resets
 from everwrite.keys.generic cimport op_delete
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ttl.ended_states cimport load_ended_state
 from everwrite.keys.ttl.lifetime_writes cimport record_delete
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
@@ -111,6 +112,8 @@ cdef bint _ends_are_old(Keyspace keys, dict cuts) except -1:
         return False
     cdef Reader ends = reader_of(buffer_slice(&keys.head.lifetimes.ends))
     while next_lifetime_end(&ends, &end):
+        if end.is_apart:
+            check(load_ended_state(keys, end.dot, &end.state))
         parts = reader_of(end.state)
         while part_next(&parts, &part) == 1:
             if part.tag == PART_HEAD:

@@ -217,6 +217,7 @@ cdef class ExpiryConflicts:
         if type(repair) is Extension:
             repair.writers = {}
             (<Extension>repair).content.clear()
+            (<Extension>repair).restarts.clear()
             self.keep_extension(repair)
         return made
 

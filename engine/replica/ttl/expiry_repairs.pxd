@@ -53,6 +53,8 @@ cdef class Extension(Repair):
     cdef Dot expiry
     cdef Dot register            # a newer register write is a SET or DEL, which wins
     cdef bint restored           # `register` is this repair's own write
+    # By origin, the timestamp of its first end since the last run. What it writes from then on was not extended.
+    cdef dict restarts
     cdef bint is_watched         # later ends of the same lifetime add to it
 
     cdef int cancel(self) except -1

@@ -168,7 +168,7 @@ cdef class Extension(Repair):
         pack = msgpack.Packer().pack
         for name, stored in before.items():
             is_word = self.kind == KIND_STRING and name
-            if values := _removed_values(keys, KIND_BITS if is_word else self.kind, name, stored):
+            if values := _removed_values(keys, KIND_BITS if is_word else self.kind, name, stored, self.restarts):
                 earlier = self.content.get(name)
                 self.content.put(name, pack(msgpack.unpackb(earlier) + values if earlier else values))
         return 0
@@ -329,7 +329,7 @@ cdef Extension begin_extension(Keyspace keys):
     cdef Extension repair = Extension()
     repair.key = copied(keys.loaded_key())
     repair.kind = head_kind(&keys.head)
-    repair.ttl = keys.head.expiry_dot
+    repair.ttl, repair.restarts = keys.head.expiry_dot, {}
     repair.content, repair.field_deadlines = ScratchMap(keys.lsm), ScratchMap(keys.lsm)
     return repair
 
@@ -465,11 +465,17 @@ cdef bint has_write(const Element* element, Dot dot) noexcept nogil:
     return False
 
 
-cdef void _keep_removed_amounts(Row* before, size_t size, const Row* after, size_t after_size) noexcept nogil:
+cdef inline bint _follows_restart(Dot write, dict restarts) except -1:
+    return write.origin in restarts and write.timestamp >= restarts[write.origin]
+
+
+cdef int _keep_removed_amounts(Row* before, size_t size, const Row* after, size_t after_size, dict restarts) except -1:
     """Reduce the counter rows `before` to the increments that the rows `after` no longer count."""
     cdef const Row* now
     cdef size_t i
     for i in range(size):
+        if _follows_restart(Dot(before[i].origin, before[i].counter), restarts):
+            before[i].counter = 0
         now = rows_find(after, after_size, before[i].origin)
         if now == NULL or now.counter == 0 or now.floor >= before[i].counter:
             continue
@@ -479,9 +485,10 @@ cdef void _keep_removed_amounts(Row* before, size_t size, const Row* after, size
                 before[i].fraction = now.floor_fraction | DECIMAL_ROW
         else:
             before[i].counter = 0
+    return 0
 
 
-cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
+cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored, dict restarts):
     """The values that the loaded key has lost of an entry of `entries_of`; of bit writes, with their dots first."""
     cdef Head* head = &keys.theirs
     cdef Element* element = &keys.their_element
@@ -493,8 +500,9 @@ cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
     cdef size_t i
     if kind == KIND_STRING:
         checked(keys, head_decode(head, bytes_slice(stored)))
-        _keep_removed_amounts(head.rows, head.size, keys.head.rows, keys.head.size)
+        _keep_removed_amounts(head.rows, head.size, keys.head.rows, keys.head.size, restarts)
         base = head.has_register and not head.tombstone and (keys.head.tombstone or not keys.head.has_register)
+        base = base and not _follows_restart(head.dot, restarts)
         if not show(base, head.dot, head.value, head.rows, head.size, keys.text, &value):
             return []
         return [copied(value)]
@@ -502,9 +510,9 @@ cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
     checked(keys, keys.load_element(kind, bytes_slice(name)))
     if kind == KIND_JSON and checked(keys, json_implied_write(keys, bytes_slice(name), &run, NULL)):
         checked(keys, element_add_dot(&keys.element, run, empty_slice()))
-    _keep_removed_amounts(element.rows, element.row_count, keys.element.rows, keys.element.row_count)
+    _keep_removed_amounts(element.rows, element.row_count, keys.element.rows, keys.element.row_count, restarts)
     for i in range(element.size):
-        if not has_write(&keys.element, element.dots[i].dot):
+        if not (has_write(&keys.element, element.dots[i].dot) or _follows_restart(element.dots[i].dot, restarts)):
             element.dots[kept] = element.dots[i]
             kept += 1
     element.size = kept

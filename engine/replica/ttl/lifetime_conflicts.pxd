@@ -10,8 +10,10 @@ Thread safety: needs the lock. The change's key is loaded, and its guards hold.
 """
 
 from everwrite.crdt.change cimport Change
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 
 # False for a change that a replica has made before the cluster version was 0.6.
 cdef bint is_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil
+cdef bint has_lifetime_ends(Keyspace keys, const Change* change) noexcept nogil     # the key need not be loaded
 cdef int merge_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil

@@ -16,13 +16,14 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport ttl_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    KEY_EVICTION, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired, lifetimes_decode, newest_reset,
-    newest_ttl_write, next_lifetime_end, no_ttl_write,
+    ENDED_STATE_BYTES_MAX, KEY_EVICTION, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired,
+    lifetimes_decode, newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
 )
 from everwrite.keys.deltas cimport takes_updates
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
-from everwrite.keys.swept cimport is_sweep_offered
+from everwrite.keys.swept cimport is_sweep_offered, withdraw_sweep
+from everwrite.keys.ttl.ended_states cimport ended_state_in
 from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state, records_lifetimes
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
@@ -35,6 +36,10 @@ from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, reader_of
 from everwrite.util.status cimport Status
+
+cdef enum:
+    # Of a state that has been joined ahead in steps. A conflict has it joined again, in one step and in memory.
+    REJOINED_BYTES_MAX = 4 * ENDED_STATE_BYTES_MAX
 
 
 cdef struct BeforeMerge:
@@ -215,6 +220,11 @@ cdef const Lifetimes* _their_lifetimes(Keyspace keys, const Change* change) noex
     return NULL
 
 
+cdef bint has_lifetime_ends(Keyspace keys, const Change* change) noexcept nogil:
+    cdef const Lifetimes* record = _their_lifetimes(keys, change)
+    return record != NULL and record.ends.size != 0
+
+
 cdef inline bint _is_new_update(Keyspace keys, Dot dot) noexcept nogil:
     return keys.key_context(dot.origin) < dot.timestamp
 
@@ -238,7 +248,15 @@ cdef class NewEnd:
     cdef Dot ttl
     cdef Dot previous
     cdef bint evicted
-    cdef bytes state
+    cdef bint is_apart
+    cdef bytes inline_state
+
+    cdef bytes state(self, Keyspace keys, const Change* change):
+        cdef Slice found
+        if not self.is_apart:
+            return self.inline_state
+        checked(keys, ended_state_in(keys, change, self.dot, &found))
+        return copied(found)
 
 
 cdef list _new_ends(Keyspace keys, const Lifetimes* record):
@@ -251,7 +269,8 @@ cdef list _new_ends(Keyspace keys, const Lifetimes* record):
         if _is_new_update(keys, end.dot):
             found = NewEnd()
             found.dot, found.ttl, found.previous = end.dot, end.ttl, end.previous
-            found.evicted, found.state = end.cause == KEY_EVICTION, copied(end.state)
+            found.evicted, found.is_apart = end.cause == KEY_EVICTION, end.is_apart
+            found.inline_state = copied(end.state)
             ends.append((end.previous.timestamp if _is_new_update(keys, end.previous) else 0, len(ends), found))
     return [each for _, _, each in sorted(ends)]
 
@@ -273,9 +292,8 @@ cdef int _merge_ends(ExpiryConflicts conflicts, const Change* change, BeforeMerg
         if extension is not None and dot_compare(ended, extension.ttl) > 0:
             extension.cancel()      # a newer TTL has passed
             conflicts.keep_extension(extension)
-        # A state that is joined in steps must be the next one to be merged.
         extended = _own_ttl(keys, Dot(0, 0)).dot if extension is None else extension.ttl
-        if extended.timestamp and change.flags and not is_sweep_offered():
+        if extended.timestamp and change.flags and not (is_sweep_offered() and change.parts.size > REJOINED_BYTES_MAX):
             _merge_ended_states(conflicts, change, ends, ended, extended)
         _merge_keeping_extended(conflicts, change, ends, ended)
         if keys.errors.failed:
@@ -286,6 +304,7 @@ cdef int _merge_ends(ExpiryConflicts conflicts, const Change* change, BeforeMerg
         return conflicts.fail(error)
     finally:
         buffer_free(&state)
+        buffer_free(&keys.theirs.lifetimes.ends)    # a delta's can be large
 
 
 cdef bint _includes_own_updates(Keyspace keys, const Change* change) noexcept nogil:
@@ -315,12 +334,13 @@ cdef int _merge_ended_states(
     for end in ends:
         keys.encoded.size = 0
         checked(keys, put_change(&keys.encoded, CHANGE_FULL_STATE, Dot(0, 0), 0, change.key))
-        body = copied(buffer_slice(&keys.encoded)) + end.state
-        if not (end.state and _is_included(keys, body, change)):
+        body = copied(buffer_slice(&keys.encoded)) + end.state(keys, change)
+        if not _is_included(keys, body, change):
             continue
         # The condition of a newer TTL can fail against this store's.
-        if dot_compare(end.ttl, extended) > 0 and keys.theirs.ttl_count == 0:
+        if dot_compare(end.ttl, extended) >= 0 and keys.theirs.ttl_count == 0:
             continue
+        withdraw_sweep()    # if the change was joined ahead, it was with the key as it is now
         change_parse(bytes_slice(body), &earlier)
         if _is_new_update(keys, end.previous):
             _merge_keeping_extended(conflicts, &earlier, ends, ended)
@@ -353,7 +373,7 @@ cdef bint _is_included(Keyspace keys, bytes body, const Change* change) except -
 cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change, list ends, Dot ended) except -1:
     """Merge a change that has the first new one of `ends`. Keep what it removes if this store has extended that."""
     cdef Keyspace keys = conflicts.keys
-    cdef NewEnd end = None
+    cdef NewEnd each, end = None
     cdef Extension repair = None
     for end in ends:
         if _is_new_update(keys, end.dot):
@@ -362,9 +382,11 @@ cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change
     if repair is None:
         return checked(keys, merge_change(keys, change))
     entries = repair.copy_entries(keys) if not TRAITS[repair.kind].rights else {}
-    for each in ends if change.flags else ():
-        if _is_new_update(keys, (<NewEnd>each).dot) and dot_compare((<NewEnd>each).ttl, repair.ttl) <= 0:
-            _add_unseen_elements(keys, repair, (<NewEnd>each).state, entries)
+    for each in ends:
+        if _is_new_update(keys, each.dot):
+            repair.restarts.setdefault(each.dot.origin, each.dot.timestamp)
+            if change.flags and dot_compare(each.ttl, repair.ttl) <= 0:
+                _add_unseen_elements(keys, repair, each.state(keys, change), entries)
     checked(keys, merge_change(keys, change))
     checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
     if is_set_anew(keys, repair.kind):
@@ -374,6 +396,8 @@ cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change
         repair.expiry = keys.head.expiry_dot
     if repair.content or head_deadline(&keys.head) != repair.deadline:
         repair.writers[end.dot.origin] = keys.clock.now_ms()
+    if not repair.writers:
+        repair.restarts.clear()
     repair.is_watched = True
     return conflicts.keep_extension(repair)
 

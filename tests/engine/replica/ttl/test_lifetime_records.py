@@ -305,16 +305,15 @@ def test_a_delete_drops_the_content_of_earlier_lifetimes():
     assert b"expired secret" not in b.key_state(STATE)
 
 
-def test_a_record_does_not_grow_with_the_lifetimes_or_the_key():
-    _, b = sharing(2, [b"%0100d" % number for number in range(1000)])
+def test_a_record_does_not_grow_with_the_lifetimes():
+    _, b = sharing(2)
     sizes = []
     for window in range(1, 50):
         at(20 * window, b)
         b.set(KEY).add(b"x")
         b.expire(KEY, 10)
         sizes.append(len(b.key_state(STATE)))
-    assert max(sizes) < 4096 + 1500
-    assert max(sizes[3:]) < 1500
+    assert max(sizes) < 1500
 
 
 @pytest.mark.parametrize("finalized", [False, True])

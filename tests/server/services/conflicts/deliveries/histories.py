@@ -61,6 +61,7 @@ _FIELDS = [f"f{number}" for number in range(20)]
 _ALL_FIELDS = f"fields {len(_FIELDS)} {' '.join(_FIELDS)}"
 _COUNT_ALL = " / ".join(f"hincrby k {field} @" for field in _FIELDS)
 _FILLER = " ".join(f"{number:0>200}" for number in range(30))
+_LONG_TEXT = _FILLER.replace(" ", "")
 # These are slower, and are drawn only by name.
 LARGE_TYPES = {
     "many field ttls": Type(
@@ -76,6 +77,11 @@ LARGE_TYPES = {
         f"hgetall k / hpttl k {_ALL_FIELDS}",
     ),
     "large set": TYPES["set"]._replace(fill=f"sadd k x f@ {_FILLER}"),
+    "large hash": TYPES["hash"]._replace(fill=f"hset k f @ g@ 1 {_FILLER}"),
+    "large list": TYPES["list"]._replace(fill=f"rpush k x f@ {_FILLER}"),
+    "large string": TYPES["string"]._replace(fill=f"set k v@{_LONG_TEXT}"),
+    "large stream": TYPES["stream"]._replace(fill=f"xadd k * f @{_LONG_TEXT}"),
+    "large document": TYPES["document"]._replace(fill=f'json.set k $ {{"n":@,"l":[8,9],"t":"{_LONG_TEXT}"}}'),
 }
 _EVERY_TYPE = TYPES | LARGE_TYPES
 

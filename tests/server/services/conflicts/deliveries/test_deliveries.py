@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from tests.server.services.conflicts.deliveries.histories import STEPS, History, Step, random_history
+from tests.server.services.conflicts.deliveries.histories import LARGE_TYPES, STEPS, History, Step, random_history
 from tests.server.services.conflicts.deliveries.world import OTHER_WAYS, fused_log, log, new_world, states
 from tests.server.services.conflicts.interleavings.wire import PONG
 from tests.support.sampling import sized
@@ -50,9 +50,9 @@ def test_every_way_of_delivery_gives_the_same(tmp_path, count, meetings, policy)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "meetings"), SCHEDULES.values(), ids=SCHEDULES)
-def test_every_way_of_delivery_ends_any_number_of_fields_alike(tmp_path, count, meetings):
+def test_every_way_of_delivery_ends_large_keys_alike(tmp_path, count, meetings):
     draw = Random(0)
-    histories = [random_history(draw, count, "many field ttls") for _ in range(sized(60, 600))]
+    histories = [random_history(draw, count, name) for name in LARGE_TYPES for _ in range(sized(40, 600))]
     assert differences(tmp_path, histories, count, meetings, "lww") == {}
 
 
@@ -155,14 +155,14 @@ THREE_REGIONS = [
         ),
         b"$1\r\n\x73\r\n:-1",
     ),
-    # Two regions repair the TTL, and one of them has started a lifetime without any.
+    # The delete has seen the newest TTL, which is also newer than a lifetime that has started without any.
     (
         "set",
         (
             "sadd k x / pexpire k 1000000; 0:B(pexpire k 15000) 1:C(sadd k c / pexpire k 15000) 3:B(sadd k b) "
             "4:A(pexpire k 25000 xx) 5:A(del k)"
         ),
-        b"b\r\n$1\r\nc\r\n:-1",
+        b"b\r\n$1\r\nc\r\n:3900",
     ),
 ]
 
@@ -177,12 +177,12 @@ def test_three_regions_end_as_one_would(tmp_path, way):
 
 @every_way
 @pytest.mark.parametrize("source", [0, 1])
-def test_live_survivors_outlast_another_regions_repair_that_has_passed(tmp_path, way, source):
+def test_the_newest_ttl_ends_all_survivors_of_a_delete_that_has_seen_none(tmp_path, way, source):
     """The logs of A and B have the delete and the short TTL in different orders."""
     text = "nothing; 0:C(sadd k c / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000) 2:B(del k)"
     meetings = {3: [(1, 0)], STEPS: [(source, 2)]}
     ((shown, *_),) = outcomes(tmp_path, [History.parse("set", text)], way, 3, meetings)
-    assert b"c\r\n:-1" in shown.replace(PONG, b"")
+    assert shown.startswith(b"+none")
 
 
 @pytest.mark.parametrize(

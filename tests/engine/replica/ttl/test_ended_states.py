@@ -1,0 +1,155 @@
+"""What an ended lifetime held returns alike by log and by states, for large keys and after many lifetimes."""
+
+import pytest
+
+from everwrite.bindings import access
+from everwrite.replica.repair.exchange import join_in_steps
+from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
+from tests.support.small_parts import use_small_parts
+from tests.support.stores import collect_garbage, exchange, open_store, replayed, send_changes
+
+SECRET = b"expired secret"
+FILLER = {b"%0200d" % number for number in range(40)}
+
+
+def resync_in_steps(sender, receiver):
+    join_in_steps(receiver)
+    for batch in sender.resync_batches(receiver.applied):
+        while (joining := receiver.apply_batch(batch)) is not None:
+            joining.step()
+
+
+def relayed(first, second):
+    def deliver(sender, receiver):
+        with open_store(9, now_ms=sender.wall_ms()) as relay:
+            first(sender, relay)
+            second(relay, receiver)
+
+    return deliver
+
+
+WAYS = {
+    "log": send_changes,
+    "resync": resync,
+    "resync in steps": resync_in_steps,
+    "log, then resync": relayed(send_changes, resync),
+    "two resyncs": relayed(resync_in_steps, resync),
+}
+
+
+@pytest.fixture(params=WAYS)
+def deliver(request, monkeypatch):
+    if request.param in ("resync in steps", "two resyncs"):
+        use_small_parts(monkeypatch, 500)
+    return WAYS[request.param]
+
+
+@pytest.mark.parametrize("count", [40, pytest.param(8000, marks=pytest.mark.slow)])
+def test_writes_and_removals_before_the_end_of_a_large_key_hold(deliver, count):
+    old, added = ({b"%s %0200d" % (name, number) for number in range(count)} for name in (b"old", b"added"))
+    a, b = sharing(2, (*old, b"removed there", b"removed here"))
+    a.persist(KEY)
+    a.set(KEY).remove(b"removed here")
+    b.set(KEY).add(*added)
+    b.set(KEY).remove(b"removed there")
+    at(20, a, b)
+    b.set(KEY).add(b"new")
+    deliver(b, a)
+    exchange(a, b)
+    assert set(a.set(KEY)) == set(b.set(KEY)) == old | added | {b"new"}
+    assert replayed(a).digest() == a.digest() == b.digest()
+    assert a.verify().ok
+    assert b.verify().ok
+
+
+@pytest.mark.parametrize("lifetimes", [2, 20])
+@pytest.mark.parametrize("filler", [set(), FILLER], ids=["small", "large"])
+def test_only_the_lifetime_that_was_extended_returns(deliver, lifetimes, filler):
+    a, b = sharing(2, (*filler, b"old", b"removed"))
+    a.expire(KEY, 10_000)
+    b.set(KEY).add(b"added")
+    b.set(KEY).remove(b"removed")
+    for window in range(1, lifetimes + 1):
+        at(20 * window, a, b)
+        b.set(KEY).add(b"window %d" % window, *filler)
+        if window < lifetimes:
+            b.expire(KEY, 10)
+    at(20 * lifetimes + 1, a, b)
+    a.expire(KEY, 10_000)
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert set(a.set(KEY)) == filler | {b"old", b"added", b"window %d" % lifetimes}
+
+
+def test_a_rate_limiter_does_not_get_the_sum_of_another_regions_past_windows(deliver):
+    a, b = sharing(2, keys=())
+    for window in range(20):
+        at(20 * window, a, b)
+        access.increment(b, KEY, 1)
+        b.expire(KEY, 10)
+    at(20 * window + 1, a, b)
+    access.increment(a, KEY, 100)
+    a.expire(KEY, 10)
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert int(a[KEY]) <= 102
+
+
+def ended():
+    """Two stores, of which the second has ended the lifetime of a large set."""
+    a, b = sharing(2, (*FILLER, SECRET))
+    at(20, a, b)
+    b.set(KEY).add(b"new")
+    assert SECRET in b.key_state(STATE)
+    return a, b
+
+
+def test_later_writes_do_not_store_a_large_state_again():
+    _, b = ended()
+    before = b.stats()["memtable_bytes"]
+    for number in range(20):
+        b.set(KEY).add(b"%d" % number)
+    assert b.stats()["memtable_bytes"] - before < 5 * sum(map(len, FILLER))
+
+
+def erase(db):
+    with db.batch():
+        delete_if_old(db, KEY, {OTHER_STORES: NOW_MS + 1000 << 16})
+
+
+@pytest.mark.parametrize("remove", [lambda db: db.delete(KEY), erase], ids=["delete", "erasure"])
+def test_a_large_state_is_removed_with_its_key(deliver, remove):
+    a, b = ended()
+    deliver(b, a)
+    remove(b)
+    deliver(b, a)
+    assert SECRET not in a.key_state(STATE) + b.key_state(STATE)
+
+
+def test_a_large_state_is_collected_once_it_is_stable():
+    a, b = ended()
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert len(a.key_state(STATE)) == len(b.key_state(STATE)) < 300
+    assert a.verify().ok
+
+
+def test_large_states_do_not_grow_with_the_lifetimes():
+    _, b = sharing(2, FILLER)
+    for window in range(1, 20):
+        at(20 * window, b)
+        b.set(KEY).add(*FILLER)
+        b.expire(KEY, 10)
+    assert len(b.key_state(STATE)) < 7 * sum(map(len, FILLER))
+
+
+def test_a_huge_state_is_not_sent_while_the_replicas_are_in_contact():
+    a, b = sharing(2, [b"%01000d" % number for number in range(400)])
+    at(9, a, b)
+    b[b"recent"] = b""
+    collect_garbage(a, b)
+    b.set(KEY).add(b"unstable")
+    at(11, a, b)
+    b.set(KEY).add(b"new")
+    assert sum(map(len, b.changes(a.applied))) + len(b.key_state(STATE)) < 2000
