@@ -100,8 +100,13 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
             if part.flags & ElementFlag.ELEMENT_FRACTION and TRAITS[part.kind].decimal:
                 part.flags &= ~ElementFlag.ELEMENT_FRACTION
                 part.fraction = get_fraction(r) | DECIMAL_ROW
-        _counted(r, 16, &part.dots, &part.dot_count)
-        _floors(r, part)
+        if reader_left(r) >= 2 and r.at[0] == 0 and r.at[1] == 0:
+            # A new element has no dots and no floors.
+            part.dots, part.floors = r.at + 1, r.at + 2
+            r.at += 2
+        else:
+            _counted(r, 16, &part.dots, &part.dot_count)
+            _floors(r, part)
         if part.flags > 3 or not is_element_kind(part.kind) or not element_name_fits(part.kind, part.name):
             return Status.ERR_DECODE
         if not _rows_fit(part.kind, part.floor_count + (part.flags & ElementFlag.ELEMENT_TOTAL)):

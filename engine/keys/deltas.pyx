@@ -1,6 +1,7 @@
 """Local updates; see deltas.pxd."""
 
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint32_t, uint64_t, uint8_t
+from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport (
     ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_EXPIRED, REGISTER_TOMBSTONE,
@@ -30,7 +31,8 @@ from everwrite.keys.ttl.lifetime_writes cimport record_creation, record_delete, 
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.siblings cimport shows_siblings
 from everwrite.util.coding cimport (
-    Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,
+    Slice, buffer_reserve, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of,
+    store_u64, store_varint,
 )
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 from everwrite.util.status cimport Status, fault_corrupt, fault_key, last_fault
@@ -38,6 +40,7 @@ from everwrite.util.status cimport Status, fault_corrupt, fault_key, last_fault
 cdef enum:
     # Of the length of a value that `delta` doesn't hold, where `delta` has a zero.
     LENGTH_BYTES_MAX = 4
+    ELEMENT_PART_BYTES_MAX = 48     # without its name, value, dots and floors
     RESETS_BYTES = 32 << 20     # of one change of `reset_increments`
 
 
@@ -267,6 +270,14 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     return status
 
 
+cdef inline uint8_t* _store_part_slice(uint8_t* at, Slice text) noexcept nogil:
+    """As `put_slice`, where there is room. Returns its end."""
+    at += store_varint(at, text.size)
+    if text.size:
+        memcpy(at, text.data, text.size)
+    return at + text.size
+
+
 cdef int put_element(
     Keyspace keys, int kind, Slice name, uint8_t flags, Slice value, int64_t total, bint removes
 ) noexcept nogil:
@@ -274,20 +285,25 @@ cdef int put_element(
     cdef size_t i
     if TRAITS[kind].recent and not keys.writes_recent_kinds and head_find(&keys.head, kind) == NULL:
         return fault_key(Status.ERR_VERSION, keys.loaded_key())
-    cdef int failed = put_u8(&keys.delta, PART_ELEMENT) | put_u8(&keys.delta, <uint8_t>kind)
-    failed |= put_slice(&keys.delta, name) | put_u8(&keys.delta, flags)
-    if flags & ELEMENT_WRITE:
-        failed |= put_slice(&keys.delta, value)
+    if buffer_reserve(&keys.delta, ELEMENT_PART_BYTES_MAX + name.size + value.size) < 0:
+        return Status.ERR_MEMORY
+    cdef uint8_t* at = keys.delta.data + keys.delta.size
+    cdef int failed = 0
+    at[0], at[1] = <uint8_t>PART_ELEMENT, <uint8_t>kind
+    at = _store_part_slice(at + 2, name)
+    at[0] = flags
+    at = _store_part_slice(at + 1, value) if flags & ELEMENT_WRITE else at + 1
     if flags & ELEMENT_TOTAL:
-        failed |= put_u64(&keys.delta, <uint64_t>total)
-    failed |= put_varint(&keys.delta, keys.element.size if removes else 0)
-    if removes:
-        for i in range(keys.element.size):
-            failed |= put_dot(&keys.delta, keys.element.dots[i].dot)
-        failed |= put_floor_list(&keys.delta, keys.element.rows, keys.element.row_count)
-    else:
-        failed |= put_varint(&keys.delta, 0)
-    return failed
+        store_u64(at, <uint64_t>total)
+        at += 8
+    if not removes:
+        at[0] = at[1] = 0   # no dots and no floors
+        keys.delta.size = at + 2 - keys.delta.data
+        return Status.OK
+    keys.delta.size = at + store_varint(at, keys.element.size) - keys.delta.data
+    for i in range(keys.element.size):
+        failed |= put_dot(&keys.delta, keys.element.dots[i].dot)
+    return failed | put_floor_list(&keys.delta, keys.element.rows, keys.element.row_count)
 
 
 cdef bint takes_updates(Keyspace keys) noexcept nogil:

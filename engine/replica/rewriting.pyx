@@ -187,12 +187,13 @@ cdef int _write_change(Keyspace keys, int kind, Reader* elements, Reader* expiri
         status = 0 if is_copy else _has_write(keys, kind, name, value)
         if status == 0:
             status = put_element(keys, kind, name, ELEMENT_WRITE, value, 0, not (is_copy or TRAITS[kind].joined))
-            if status >= 0 and TRAITS[kind].expiring:
+            if status >= 0 and TRAITS[kind].expiring and (expiry_ms or keys.head.field_deadline):
                 status = put_field_ttl(keys, name, expiry_ms)
         # A change adds one write to an element, and every write of a joined kind counts.
-        ahead = elements[0]
-        if TRAITS[kind].joined and slice_equal(get_slice(&ahead), name):
-            break
+        if TRAITS[kind].joined:
+            ahead = elements[0]
+            if slice_equal(get_slice(&ahead), name):
+                break
     if status < 0 or keys.delta.size == empty:
         return status
     if not is_copy and (change_parse(buffer_slice(&keys.delta), &change) < 0 or change_check(&change) < 0):

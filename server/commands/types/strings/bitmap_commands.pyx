@@ -234,6 +234,8 @@ cdef int _combine(Buffer* result, Slice value, int operation) noexcept nogil:
     """Apply the operation to `result` and `value`; the shorter one is padded with zeros."""
     cdef size_t i, whole = value.size & ~<size_t>7
     cdef uint8_t* into
+    if result.size == 0 and operation in (OR, XOR):
+        return put_bytes(result, value.data, value.size)
     if _pad_with_zeros(result, value.size) < 0:
         return Status.ERR_MEMORY
     into = result.data
@@ -268,7 +270,8 @@ cdef int _combine_once(Buffer* result, Buffer* repeated, Slice value) noexcept n
 cdef void run_bitop(Store store, Call* call) noexcept nogil:
     cdef int operation = _operation(call.args[1])
     cdef int status = Status.OK
-    cdef Buffer result
+    cdef Buffer* result = call.scratch  # kept within a round: a new buffer would take a page fault for each 4 KiB
+    cdef Buffer repeated
     cdef Slice value
     cdef size_t i
     if not operation:
@@ -281,25 +284,25 @@ cdef void run_bitop(Store store, Call* call) noexcept nogil:
         value = slice_of(BIT_OPERATIONS[operation], strlen(BIT_OPERATIONS[operation]))
         reply_error_about(call.reply, b"ERR BITOP ", value, b" must be called with at least two source keys.")
         return
-    buffer_init(&result)
+    buffer_init(&repeated)
     for i in reversed(range(3, call.count)):
         if read_string(store, call, call.args[i], &value) < 0:
             break
         if operation == ONE:
-            status = _combine_once(&result, call.scratch, value)
+            status = _combine_once(result, &repeated, value)
             if i == 3:
-                status = status or _combine(&result, buffer_slice(call.scratch), DIFF1)
+                status = status or _combine(result, buffer_slice(&repeated), DIFF1)
         elif (operation == AND and i == call.count - 1) or (operation >= DIFF and i > 3):
-            status = _combine(&result, value, OR)
+            status = _combine(result, value, OR)
         else:
-            status = _combine(&result, value, operation)
+            status = _combine(result, value, operation)
         if status < 0:
             reply_status(call.reply, status)
             break
     else:
         if result.size:
-            status = op_set(store.keyspace, call.args[2], buffer_slice(&result), 0, 0, NULL, NULL)
+            status = op_set(store.keyspace, call.args[2], buffer_slice(result), 0, 0, NULL, NULL)
         else:
             status = op_clear(store.keyspace, call.args[2])
         reply_count(call.reply, status, result.size)
-    buffer_free(&result)
+    buffer_free(&repeated)
