@@ -115,7 +115,7 @@ class Pattern:
     before: str = ""
     after: str = ""
     database: int = 0  # 0 has `KEYS`, 1 has `many_keys`, the others are empty
-    frees: bool = False  # a server may free a large key after its reply
+    frees: bool = False  # it removes a large key, or its `after` does, which a server may free after the reply
 
     @property
     def command(self) -> str:
@@ -129,8 +129,8 @@ class Pattern:
         return [word for word in f"{self.before} {self.text} {self.after}".split() if word in KEYS]
 
 
-def _each(*texts: str, before: str = "", after: str = "", database: int = 0) -> list[Pattern]:
-    return [Pattern(text, before, after, database) for text in texts]
+def _each(*texts: str, before: str = "", after: str = "", database: int = 0, frees: bool = False) -> list[Pattern]:
+    return [Pattern(text, before, after, database, frees) for text in texts]
 
 
 _SMALL = "set k{i} 1"
@@ -165,10 +165,9 @@ PATTERNS: list[Pattern] = [
            f"pexpireat hash {_FUTURE_MS}", after="persist hash"),
     Pattern("persist k{i}", before="set k{i} 1 ex 1000"),
     *_each("del k{i}", "unlink k{i}", before=_SMALL),
-    *(Pattern(text, before="copy hash out{i}", frees=True) for text in ("del out{i}", "unlink out{i}")),
-    *_each("copy hash out{i}", "restore out{i} 0 {dump}", after=_STORED),
-    *(Pattern(f"{name} out{{i}} new{{i}}", before="copy hash out{i}", after="del new{i}", frees=True)
-      for name in ("rename", "renamenx")),
+    *_each("del out{i}", "unlink out{i}", before="copy hash out{i}", frees=True),
+    *_each("copy hash out{i}", "restore out{i} 0 {dump}", after=_STORED, frees=True),
+    *_each("rename out{i} new{i}", "renamenx out{i} new{i}", before="copy hash out{i}", after="del new{i}", frees=True),
     Pattern("move out{i} 2", before="copy hash out{i}", after="select 2 / del out{i} / select 0", frees=True),
     *_each("dbsize", "randomkey", "scan 0 count 10", "keys *9", database=1),
     Pattern("swapdb 3 4", before=_SMALL, database=3),
@@ -190,8 +189,8 @@ PATTERNS: list[Pattern] = [
     *_each("sismember members {member}", "smismember members {member} absent", "scard members", "srandmember members",
            "sscan members 0 count 100", "smembers members", "sinter members few", "sintercard 2 members few",
            "sdiff few members", "sunion members few"),
-    *_each("sinterstore out{i} members few", "sdiffstore out{i} few members", "sunionstore out{i} members few",
-           after=_STORED),
+    *_each("sinterstore out{i} members few", "sdiffstore out{i} few members", after=_STORED),
+    Pattern("sunionstore out{i} members few", after=_STORED, frees=True),
     Pattern("sadd members new{i}", after="srem members new{i}"),
     Pattern("srem members {member}", after="sadd members {member}"),
     Pattern("smove members other {member}", after="smove other members {member}"),
@@ -217,7 +216,8 @@ PATTERNS: list[Pattern] = [
            "zrevrangebylex lex [{member} - limit 0 10", "zrandmember zset", "zscan zset 0 count 100",
            "zinter 2 zset zfew", "zintercard 2 zset zfew", "zdiff 2 zfew zset", "zunion 2 zset zfew"),
     *_each("zrangestore out{i} zset {i} {j}", "zinterstore out{i} 2 zset zfew", "zdiffstore out{i} 2 zfew zset",
-           "zunionstore out{i} 2 zset zfew", after=_STORED),
+           after=_STORED),
+    Pattern("zunionstore out{i} 2 zset zfew", after=_STORED, frees=True),
     Pattern("zadd zset {i} new{i}", after="zrem zset new{i}"),
     *_each("zincrby zset 5 {member}", "zrem zset {member}", "zremrangebyscore zset {i} {i}",
            after="zadd zset {i} {member}"),

@@ -32,6 +32,7 @@ from bench.harness.processes import HOST, Server, cpu_seconds, environment, ever
 DEPTH_MAX = 50
 SIZE_MIN = 2 * DEPTH_MAX
 FREED_LATER_MIN = 1000  # elements; waiting for a smaller key would only add idle time
+FREEING_POLL_SECONDS = 0.2
 WORST_SHOWN = 25
 RATIO_TARGET = 5
 
@@ -93,6 +94,12 @@ class Client:
         while pipeline := list(islice(commands, DEPTH_MAX)):
             self.run(pipeline)
 
+    def finish_work(self) -> None:
+        """Wait until the server has freed its deleted keys, and is idle. Everwrite frees them in paced steps."""
+        while b"lazyfree_pending_objects:0" not in self.run([("info", "memory")])[0]:
+            time.sleep(FREEING_POLL_SECONDS)
+        settle([self.server.pid])
+
     def cpu_seconds(self) -> float:
         """The server's CPU time. The kernel's figure lags for a running thread, so this waits for it to sleep."""
         stat, deadline = Path(f"/proc/{self.server.pid}/stat"), time.monotonic() + 0.1
@@ -142,16 +149,15 @@ class Comparison:
             for i in self.random.sample(range(size), depth)
         ]
         before, measured, after = (self.expand(text, values) for text in (pattern.before, pattern.text, pattern.after))
-        spent = []
+        spent, waits = [], pattern.frees and size >= FREED_LATER_MIN
         for client in self.clients:
-            waits = [client.server.pid] if pattern.frees and size >= FREED_LATER_MIN else []
             client.run(before)
             if waits:
-                settle(waits)
+                client.finish_work()
             start = client.cpu_seconds()
             client.run(measured)
             if waits:
-                settle(waits)
+                client.finish_work()
             spent.append((client.cpu_seconds() - start) / depth)
             client.run(after)
         return spent
@@ -161,7 +167,8 @@ class Comparison:
         self.prepare(pattern)
         self.round(pattern, 1)
         # Else the pattern would be charged with the flushes and the freeing that earlier ones have caused.
-        settle([client.server.pid for client in self.clients])
+        for client in self.clients:
+            client.finish_work()
         rounds = [self.round(pattern, 1)]
         if (slowest := max(rounds[0])) < seconds:
             depth = max(1, min(DEPTH_MAX, int(seconds / slowest)))

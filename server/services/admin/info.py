@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
 from everwrite.server.control.region_health.endpoints import ClientEndpoint, place_lines
@@ -113,6 +114,7 @@ def _memory(host: Host) -> Lines:
         "total_system_memory": system,
         "total_system_memory_human": human_bytes(system),
         "mem_fragmentation_ratio": "1.00",
+        "lazyfree_pending_objects": pending_frees(host.store),
     }
 
 

@@ -12,6 +12,7 @@ import pytest
 import everwrite
 from everwrite.api.database import Database
 from everwrite.bindings import access, stream_access
+from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.errors import NotAnIntegerError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
@@ -143,6 +144,18 @@ def test_a_later_increment_is_reset_too(arrives_as_state: bool) -> None:
         writer.map(b"k").increment(b"counter", 4)
         exchange(db, writer)
         assert dict(db.map(b"k")) == dict(writer.map(b"k")) == {b"counter": b"4"}
+
+
+def test_deleted_collections_count_as_pending_until_they_are_freed() -> None:
+    with deferring(1) as db:
+        for key in b"a", b"b":
+            db.set(key).add(*(b"%d" % number for number in range(1000)))
+            del db[key]
+        assert pending_frees(db) == 2
+        db.free_deleted(1500)
+        assert pending_frees(db) == 1
+        db.free_deleted(1500)
+        assert pending_frees(db) == 0
 
 
 def test_a_map_without_increments_is_deleted_unread() -> None:
