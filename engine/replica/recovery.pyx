@@ -127,6 +127,8 @@ cdef object recover(
     keys.own_origin = identity_file.identity.origin
     # By the old id: a copy has that store's uncommitted writes.
     keys.commits_unknown = _has_ledger(keys, old.store_id)
+    # The next seal would void a tool's offline writes if their timestamps passed for ordered ones.
+    keys.clock.marks_ordered = keys.commits_unknown
     keys.local_changes = keys.applied_changes = keys.user_change_count = keys.expired_keys = 0
     identity_file.extend_bound()
     marker = os.path.join(path, "BACKUP")

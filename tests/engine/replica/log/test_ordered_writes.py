@@ -116,6 +116,20 @@ def test_a_rollback_works_after_a_crash_with_full_memtables_and_survives_the_nex
     assert db.digest() == remote.digest() == digest
 
 
+def test_a_seal_voids_no_write_that_a_tool_has_made_in_a_stopped_node():
+    files = MemoryFiles()
+    db, _, tail = leader(files=files)
+    db.close()
+    keys = [b"offline-%d" % number for number in range(200)]
+    with open_store(1, files=files) as db:
+        assert db.origin == tail[0]
+        for key in keys:
+            db[key] = b"kept"
+    with open_store(1, files=files) as db:
+        OrderedWrites(db).set_void([(*tail[:2], ENDLESS - 1, EVERY)], BITS)
+        assert [key for key in keys if key not in db] == []
+
+
 def test_a_stream_for_committed_writes_stops_at_the_commit_position():
     db, writes, _ = leader()
     db[b"string"] = b"uncommitted"
