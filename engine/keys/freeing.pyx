@@ -18,12 +18,17 @@ from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
+from everwrite.storage.memtable cimport memtable_prefetch_slot
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_bytes, put_bytes, put_u8,
-    reader_left, reader_of, slice_equal, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_bytes, get_slice, put_bytes,
+    put_slice, put_u8, reader_left, reader_of, slice_equal, slice_of,
 )
+from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
+
+cdef enum:
+    DOOMED_BYTES_MAX = 8 << 10      # of the entry keys in one batch of removals
 
 
 cdef bint reset_element(Element* element) noexcept nogil:
@@ -175,13 +180,28 @@ cdef inline bint _has_space(int kind, int space) noexcept nogil:
     return space == SPACE_ELEMENT or (space == SPACE_FIELD_EXPIRY and TRAITS[kind].ttls)
 
 
-cdef int _free_counted(Keyspace keys, const Walk* walk, Element* element) noexcept nogil:
+cdef int _remove_doomed(Keyspace keys, Buffer* doomed) noexcept nogil:
+    cdef Reader entries = reader_of(buffer_slice(doomed))
+    cdef int status = Status.OK
+    while status == Status.OK and reader_left(&entries):
+        status = keys.lsm.remove(get_slice(&entries))
+    doomed.size = 0
+    return status
+
+
+cdef inline int _doom_entry(Keyspace keys, Slice entry, Buffer* doomed) noexcept nogil:
+    """Entries are removed in batches: after each new marker in the memtable, the walk would have to seek again."""
+    memtable_prefetch_slot(keys.lsm.active, hash64(entry, keys.lsm.seed))
+    return put_slice(doomed, entry) or (_remove_doomed(keys, doomed) if doomed.size > DOOMED_BYTES_MAX else Status.OK)
+
+
+cdef int _free_counted(Keyspace keys, const Walk* walk, Element* element, Buffer* doomed) noexcept nogil:
     """Free an element that may have counters. Their floors stay until garbage collection."""
     cdef int status = walk_element(walk, keys.lsm, element)
     if status < 0 or not element_live(element):
         return status
     if not reset_element(element):
-        return keys.lsm.remove(keys.lsm.key(walk.it))
+        return _doom_entry(keys, keys.lsm.key(walk.it), doomed)
     keys.encoded.size = 0
     return element_encode(element, &keys.encoded) or keys.lsm.put(keys.lsm.key(walk.it), buffer_slice(&keys.encoded))
 
@@ -190,6 +210,7 @@ cdef int _free_space(Keyspace keys, int space, int kind, Buffer* position, int64
     """Free up to `left` entries of the loaded key in a space, behind the entry key `position`, and update both."""
     cdef bint counted = space == SPACE_ELEMENT and TRAITS[kind].counters
     cdef Element element
+    cdef Buffer doomed
     cdef Walk walk
     cdef Slice rest
     cdef int status = walk_init(&walk, keys.lsm) | collection_key(&walk.prefix, space, keys.loaded_key())
@@ -199,15 +220,19 @@ cdef int _free_space(Keyspace keys, int space, int kind, Buffer* position, int64
     rest = buffer_slice(position if walk.beyond_edge else &walk.prefix)
     status = Status.ERR_MEMORY if status | put_bytes(&walk.edge, rest.data, rest.size) else Status.OK
     element_init(&element)
+    buffer_init(&doomed)
     while status >= 0 and left[0]:
         status = walk_next(&walk, keys.lsm, &rest)
         if status <= 0:
             break
         rest, position.size = keys.lsm.key(walk.it), 0
         status = put_bytes(position, rest.data, rest.size) or (
-            _free_counted(keys, &walk, &element) if counted else keys.lsm.remove(rest)
+            _free_counted(keys, &walk, &element, &doomed) if counted else _doom_entry(keys, rest, &doomed)
         )
         left[0] -= 1
+    # Also after a miss, since `position` is behind them.
+    status = _remove_doomed(keys, &doomed) or status
+    buffer_free(&doomed)
     element_free(&element)
     walk_free(&walk, keys.lsm)
     return min(status, 0)
