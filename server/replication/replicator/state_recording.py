@@ -21,6 +21,7 @@ from everwrite.errors import ReadOnlyError, StorageError
 from everwrite.replica.receiving.state_records import apply_and_record, has_deferred_joins, join_deferred, set_recording
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
 from everwrite.server.replication.protocol.receiver import SETTLE_INTERVAL, Receiver
+from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring.membership import Link, Membership
 
 __all__ = ["StateRecording"]
@@ -139,14 +140,18 @@ class StateRecording:
         )
 
     def _records_from(self, link: Receiver) -> bool:
-        """Whether the link's sender is a returning node of another region.
+        """Whether the link's sender is in another region, and this region is not new.
 
         A new region serves nobody yet, and its nodes bootstrap faster in parallel than through one log.
         """
-        hello = link.session.hello
-        if not self._is_recording or hello is None or hello.region == self._membership.identity.region:
+        hello, own = link.session.hello, self._membership.identity.region
+        if not self._is_recording or hello is None or hello.region == own:
             return False
-        return any(origin >> 16 == hello.store_id for origin in self._store.applied_dict())
+        applied = self._store.applied_dict()
+        if any(origin >> 16 == hello.store_id for origin in applied):
+            return True
+        # The sender may have been added, or have got a new store, during the outage.
+        return any(region != own and origin in applied for origin, (region, _) in origin_names(self._store).items())
 
     def _apply(self, link: Receiver, data: bytes) -> Dependency | Joining | LaterTransactions | Need | None:
         assert self._database is not None

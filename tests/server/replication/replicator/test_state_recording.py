@@ -157,3 +157,18 @@ def test_a_restart_of_any_node_amid_the_resync_needs_no_resync_within_the_region
     victim.restart()
     cluster.converge()
     assert cluster.local_resyncs() == 0
+
+
+def test_the_resync_from_a_node_that_was_replaced_during_the_outage_is_replayed_too():
+    cluster = Regions()
+    for number, node in enumerate(cluster.others, 20):
+        node.halt()
+        node.store = node.make_store(number)
+        node.boot()
+        cluster.run(10.0)
+    for node in cluster.others:
+        node.write(node.name.encode(), b"1")
+        node.db.reclaim_space(truncate_log=True)
+    cluster.return_until(KEYS // 2)
+    cluster.converge()
+    assert cluster.local_resyncs() == 0
