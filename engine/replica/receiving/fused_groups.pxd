@@ -1,7 +1,8 @@
 """Keeps a pulled state back until the transactions that it includes can be applied with it, in one atomic group.
 
 That group is *fused* from consecutive groups of one origin. A point-in-time restore may cut it between two of them, so
-a change is marked if it ends one and the next one ends in a later millisecond.
+changes are marked if their group ends in their millisecond, and the next one ends later. All of them have the mark,
+because a sharded receiver gets only some.
 """
 
 from everwrite.crdt.change cimport Change

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.batch cimport BATCH_CHANGES, Batch
+from everwrite.crdt.batch cimport BATCH_CHANGES, BATCH_SELECTED, Batch
 from everwrite.crdt.change cimport PART_SEEN, Change, Part, change_parse, dot_at, part_next, put_seen
 from everwrite.crdt.clock cimport Dot
 from everwrite.replica.store cimport Store
@@ -56,29 +56,36 @@ def waive_transactions(Store store not None, uint64_t origin, uint64_t timestamp
 def fuse_groups(batches, uint64_t origin, uint64_t after, uint64_t upto):
     """A batch with one group: the changes of `origin` beyond `after`, up to the end of the group that reaches `upto`.
 
-    `batches` are consecutive decoded batches of a stream. Returns None if they lack some of those changes.
-    Raises ProtocolError for a malformed batch.
+    `batches` are consecutive decoded batches of a stream, which may skip partitions. Returns None if they do not reach
+    from `after` to `upto`. Raises ProtocolError for a malformed batch.
     """
     cdef Batch batch
     cdef Reader groups
-    cdef uint64_t before, reached = after
+    cdef uint64_t ended = after, reached = after    # the last group that was taken, and the stream
     cdef Py_ssize_t count, searched = 0
-    changes = []
+    changes, kind = [], BATCH_CHANGES
     for batch in batches:
-        if batch.kind != BATCH_CHANGES:
+        if batch.kind != BATCH_CHANGES and batch.kind != BATCH_SELECTED:
             continue
         if any([span.origin == origin and span.after > reached for span in batch.spans]):
             return None
         groups = reader_of(batch.content)
-        while reader_left(&groups):
-            count, before = len(changes), reached
+        while reader_left(&groups) and reached < upto:
+            count = len(changes)
             reached = _take_group(&groups, origin, reached, changes)
-            if before >> 16 != reached >> 16:
+            if len(changes) == count:
+                continue
+            if ended >> 16 != reached >> 16:
                 _mark_group_end(changes, searched, count)
                 searched = count
-            if reached >= upto:
-                body = as_body([as_body(changes)])
-                return encode_batch(BATCH_CHANGES, [(origin, after, reached)], len(changes), body, compress=False)
+            ended = reached
+        if batch.kind == BATCH_SELECTED:
+            kind = BATCH_SELECTED
+            if reached < upto:
+                reached = max([reached] + [span.upto for span in batch.spans if span.origin == origin])
+        if reached >= upto:
+            body = as_body([as_body(changes)]) if changes else b""
+            return encode_batch(kind, [(origin, after, reached)], len(changes), body, compress=False)
     return None
 
 
@@ -92,14 +99,19 @@ cdef bint ends_fused_group(const Change* change) noexcept nogil:
 
 
 cdef int _mark_group_end(list changes, Py_ssize_t start, Py_ssize_t end) except -1:
-    """Mark the last of `changes[start:end]` that has an effect. A void write must stay empty."""
+    """Mark those of `changes[start:end]` in the last millisecond with an effect. A void write must stay empty."""
     cdef Change change
+    cdef uint64_t last_ms = 0
     cdef Py_ssize_t i
     for i in range(end - 1, start - 1, -1):
         change_parse(bytes_slice(changes[i]), &change)
-        if change.parts.size and change.dot.timestamp:
-            changes[i] = _with_group_end(changes[i], change.dot.origin)
+        if not (change.parts.size and change.dot.timestamp):
+            continue
+        last_ms = last_ms or change.dot.timestamp >> 16
+        if change.dot.timestamp >> 16 < last_ms:
             break
+        if not ends_fused_group(&change):
+            changes[i] = _with_group_end(changes[i], change.dot.origin)
     return 0
 
 

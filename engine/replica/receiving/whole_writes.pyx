@@ -34,10 +34,11 @@ def edits_as_writes(bytes group not None, dict kept not None, dict values not No
     cdef Part part
     pieces = []     # by change: its header, the register's write as (over, value) or None, and its other parts
     rewritten = {}  # by key and dot: the piece of an edit, and the number of places to cut before it
-    cuts, cuts_ahead, room = 0, 0, INTERMEDIATE_BYTES_MAX
+    cuts, marked_ms, room = 0, 0, INTERMEDIATE_BYTES_MAX
     while reader_left(&changes):
         change_parse(get_slice(&changes), &change)
-        cuts, cuts_ahead = cuts_ahead, cuts_ahead + ends_fused_group(&change)
+        previous_ms, marked_ms = marked_ms, change.dot.timestamp >> 16 if ends_fused_group(&change) else 0
+        cuts += previous_ms not in (0, marked_ms)
         key, parts, write, base = slice_bytes(change.key), reader_of(change.parts), None, None
         if (key in kept or key in values) and part_next(&parts, &part) == 1:
             if part.tag == PART_REGISTER and not part.flags:

@@ -21,6 +21,7 @@ from everwrite.keys.elements cimport encode_state
 from everwrite.replica.log.foreign_ranges cimport ForeignRange, foreign_after
 from everwrite.replica.log.frame_iterator cimport LogFrame, changes_in, next_body, next_change, next_dot, open_frame
 from everwrite.replica.log.log_reader cimport LogReader
+from everwrite.replica.receiving.dependencies cimport positions_of_transactions
 from everwrite.replica.sending.recent_batches cimport RecentBatch
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -30,8 +31,9 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
 
+from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import as_body, split_state
-from everwrite.errors import ClosedError, LogCutError, StorageError
+from everwrite.errors import ClosedError, LogCutError, ProtocolError, StorageError
 from everwrite.replica.log.record_header import RecordHeader
 
 
@@ -102,6 +104,22 @@ cdef bint _must_wait(Stream stream, Slice frame) noexcept nogil:
         ):
             return True
     return False
+
+
+cdef bint _may_offer(Stream stream, Slice state, LogFrame rest) noexcept with gil:
+    """Whether the receiver has the transactions in a pulled state, apart from those of the group that follows it.
+
+    A group has one origin. For the others, the receiver has to pull the state and look ahead itself.
+    """
+    cdef Change change
+    while next_change(&rest, &change) == 1 and change.dot.timestamp == 0:
+        pass
+    try:
+        positions = positions_of_transactions(stream.store.keyspace, [slice_bytes(state)])
+    except (MemoryError, ProtocolError):
+        return False
+    positions.pop(change.dot.origin, None)
+    return covers(stream.acked, positions)
 
 
 cdef class Stream:
@@ -204,7 +222,7 @@ cdef class Stream:
             elif change.dot.timestamp == 0:
                 if frame.kind == FRAME_RECORD:
                     break
-                if offers and group.size + body.size <= OFFERED_BYTES_MAX:
+                if offers and group.size + body.size <= OFFERED_BYTES_MAX and _may_offer(self, body, frame):
                     offered, status = offered + 1, Status.ERR_MEMORY if put_slice(group, body) else Status.OK
             elif self._wants(change.dot.origin) and not vector_covers(
                 &self.handed_out, change.dot.origin, change.dot.timestamp

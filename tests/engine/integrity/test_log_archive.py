@@ -184,6 +184,20 @@ def test_a_fused_group_is_cut_between_the_groups_that_it_was_made_of(new_store):
         assert shown(replayed(source, new_store(), START_MS + cut_ms)) == dict.fromkeys(KEYS[:2], value)
 
 
+@pytest.mark.parametrize("half", [b"\1", b"\2"])
+def test_a_fused_group_is_also_cut_by_a_store_that_holds_some_of_its_keys(new_store, half):
+    author, source, keys = new_store(), new_store(), [b"key %d" % number for number in range(8)]
+    for number in (1, 2, 3):
+        author.set_time(START_MS + 10 * number)
+        with author.batch() as batch:
+            for key in keys:
+                batch.put(key, b"%d" % number)
+    fused = fuse_groups([*map(decode_batch, author.changes({}))], author.origin, 0, author.last_timestamp)
+    assert source.apply_batch(author.select_changes(fused, half, 1)[0]) is None
+    assert 0 < len(source) < len(keys)
+    assert dict(replayed(source, new_store(), START_MS + 25)) == dict.fromkeys(source, b"2")
+
+
 def test_a_fused_group_is_cut_after_a_void_write(new_store):
     author, source = new_store(), new_store()
     first = slow_transaction(author, START_MS + 10, b"1")

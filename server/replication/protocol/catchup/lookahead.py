@@ -60,8 +60,7 @@ class Lookahead:
         if not is_whole or not self._arriving:
             return
         ahead, self._arriving = self._unapplied(self._arriving), {}
-        # A sharded node pulls most keys that change while it bootstraps, and would never get to their transactions.
-        if not ahead or self._link.wanted:
+        if not ahead:
             return
         # A leader orders its own region's transactions, and its uncommitted writes must keep their frames.
         remote = {origin for origin, (region, _) in origin_names(self._store).items() if region != self._region}

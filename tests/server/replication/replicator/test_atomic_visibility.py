@@ -81,7 +81,7 @@ class Bank(Network):
 
     tears_if_reported = False  # where only states are left
 
-    def __init__(self, *sizes: int, **options: Any) -> None:
+    def __init__(self, *sizes: int, replicas: int = 9, **options: Any) -> None:
         super().__init__(**options)
         names = [f"{region}{number}" for region, size in zip("abcd", sizes, strict=False) for number in range(size)]
         self.region_of = {name: name[0] for name in names}
@@ -89,7 +89,7 @@ class Bank(Network):
         def setup(node: Any) -> RingSetup:
             region = node.identity.region
             near = [RingNode(f"{name}-0") for name in names if name[0] == region]
-            ring = initial_ring(region, near, PARTITIONS_MIN, len(near))
+            ring = initial_ring(region, near, PARTITIONS_MIN, min(replicas, len(near)))
             return RingSetup(ring, PARTITIONS_MIN, database=node.db, version=node.version)
 
         self.ring_setup = setup
@@ -391,11 +391,41 @@ def test_a_pull_tears_a_transaction_without_the_lookahead(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("partition", range(4))
+def test_a_sharded_region_shows_a_pulled_state_with_its_later_transaction(partition: int, monkeypatch) -> None:
+    """The partitions differ in their replicas, so that the log arrives both directly and through a gateway."""
+    bank = Bank(1, 4, replicas=2)
+    a, bits = bank.all[0], PARTITIONS_MIN.bit_length() - 1
+    names = (b"account %d" % number for number in itertools.count())
+    x, y = itertools.islice((key for key in names if a.db.placement.partition_of(key, bits) == partition), 2)
+    monkeypatch.setattr(f"{__name__}.ACCOUNTS", (x, y))
+    a.db[x] = b"0" * 2000
+    a.call("local_write")
+    bank.run(5.0)
+    holders = [node for node in bank.of("b") if x in node.db]
+    bank.set_delay("a", "b", None)
+    holders[0].db[x] = b"0"
+    holders[0].call("local_write")
+    bank.run(0.1)
+    a.append(x.decode(), "0")
+    fill_between_accounts(a)
+    a.transfer(x, y, 10)
+    fill_between_accounts(a)
+    a.call("local_write")
+    bank.set_delay("a", "b", 0.02)
+    bank.reaches("b", a, 20.0)
+    assert [(node.balances(), node.db.stats()["pulls"] > 0) for node in holders] == [([-10, 10], True)] * 2
+    assert sum(map(len, (node.db for node in bank.of("b")))) == 2 * len(a.db)
+    assert all(replayed(node.db).digest() == node.db.digest() for node in holders)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_a_pulled_state_waits_for_the_transaction_of_a_third_region(is_cut: bool) -> None:
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_pulled_state_waits_for_the_transaction_of_a_third_region(size: int, is_cut: bool) -> None:
     """That transaction overwrites the pulled edit, so each of the two logs waits for the other."""
-    bank, a, b = edit_behind_cut(1, 1, 1)
-    c = bank.all[2]
+    bank, a, b = edit_behind_cut(1, size, 1)
+    c = bank.all[-1]
     bank.set_delay("b", "c", None)
     a.call("local_write")
     bank.reaches("c", a, 1.0)
@@ -403,7 +433,7 @@ def test_a_pulled_state_waits_for_the_transaction_of_a_third_region(is_cut: bool
     bank.reaches("a", c, 1.0)
     bank.set_delay("a", "b", 0.02)
     bank.set_delay("b", "c", None if is_cut else 0.3)
-    bank.run_until(lambda: b.db.stats()["pulls"] > 0, seconds=20.0)
+    bank.run_until(lambda: any(node.db.stats()["pulls"] for node in bank.of("b")), seconds=20.0)
     bank.reaches("b", c, 2.0)
     assert b.balances() == [-10, 10, 0, 0]
 
