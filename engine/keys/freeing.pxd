@@ -15,7 +15,7 @@ from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.state cimport Element
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport Reader
+from everwrite.util.coding cimport Reader, Slice
 
 cdef enum:
     DEFERRED_ELEMENTS_MIN = 1000
@@ -33,5 +33,7 @@ cdef int finish_clear(Keyspace keys, int kind) noexcept nogil
 # Free about `limit` entries of cleared collections. Returns how many; fewer than `limit` when none are left.
 # Within an `Attempt` it also ends at the first miss, and keeps what it has done.
 cdef int op_free(Keyspace keys, int limit) noexcept nogil
+# As `op_free`, for one collection of the key with this entry key. 0: none of them is cleared.
+cdef int free_key(Keyspace keys, Slice entry_key, int limit) noexcept nogil
 # Whether the head alone shows that a clear covers every write of a collection.
 cdef bint clear_covers_context(Keyspace keys, int kind, const Seen* seen) noexcept nogil

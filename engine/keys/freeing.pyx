@@ -315,3 +315,17 @@ cdef int op_free(Keyspace keys, int limit) noexcept nogil:
         done += max(status, 0)
     walk_free(&walk, keys.lsm)
     return keys.errors.fail(status) if status < 0 and status != Status.ERR_MISSED else done
+
+
+cdef int free_key(Keyspace keys, Slice entry_key, int limit) noexcept nogil:
+    cdef Slice key = slice_of(entry_key.data + 1, entry_key.size - 1)
+    cdef Buffer task
+    cdef int i, kind, status = keys.load(entry_key.data[0], key)
+    for i in range(keys.head.collection_count if status >= 0 else 0):
+        kind = keys.head.collections[i].kind
+        if head_is_cleared(&keys.head, kind):
+            buffer_init(&task)
+            status = _put_task_key(&task, key, kind) or _run_task(keys, buffer_slice(&task), limit)
+            buffer_free(&task)
+            return keys.errors.fail(status) if status < 0 else status
+    return min(status, 0)

@@ -12,3 +12,4 @@ def use_small_parts(monkeypatch: pytest.MonkeyPatch, part_bytes: int) -> None:
     patch_compiled(monkeypatch, "everwrite.storage.spool.SPOOL_MEMORY_BYTES", 3 * part_bytes)
     patch_compiled(monkeypatch, "everwrite.replica.log.frames.PIECE_BYTES", 2 * part_bytes + 1)
     patch_compiled(monkeypatch, "everwrite.replica.receiving.large_join.JOIN_STEP_BYTES", max(2 * part_bytes, 1000))
+    patch_compiled(monkeypatch, "everwrite.replica.receiving.large_targets.SWEPT_ELEMENTS_MAX", part_bytes // 4)

@@ -27,9 +27,12 @@ from everwrite.replica.log.foreign_ranges cimport ForeignRange, foreign_add
 from everwrite.replica.log.frames cimport join_begin, log_horizon, log_vector, note_gap
 from everwrite.replica.space.horizon cimport Settler
 from everwrite.replica.receiving.large_join cimport LargeJoins
+from everwrite.replica.receiving.large_targets cimport awaits_freeing, freeing_steps, set_aside_sweeps
 from everwrite.replica.space.stable_guards cimport StableGuards
 from everwrite.replica.receiving.staging cimport Staging, context_of
-from everwrite.replica.receiving.state_records cimport apply_record, deferred_joins, record_resync_batch
+from everwrite.replica.receiving.state_records cimport (
+    DEFERRED_BY_AUTHOR, apply_record, deferred_joins, record_resync_batch,
+)
 from everwrite.storage.spool cimport Spool, spooled_slice
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
@@ -104,7 +107,11 @@ cdef class BatchApplier:
                 return record_resync_batch(self, decoded)
             if is_claim_batch(envelope):
                 return self.end_resync(envelope)
-            whole = []
+            whole, sweeps = [], []
+            if states and (others := set_aside_sweeps(self.joins, envelope.content, sweeps)) is not None:
+                if len(self.staging.deferred) >= DEFERRED_BY_AUTHOR:
+                    return deferred_joins(self)
+                data, size = <bytes>others, len(others)
             if states and self.staging.parts.waiting:
                 self.staging.drop_abandoned(envelope.resync, envelope.index, envelope.body)
             waiting = dict(self.staging.parts.waiting) if states else None
@@ -149,6 +156,7 @@ cdef class BatchApplier:
                 except StorageError:
                     self.staging.parts.waiting = waiting    # likewise, after a table repair or once there is space
                     raise
+                self.staging.deferred += [(envelope.resync, key, state) for key, state in sweeps]
                 self.staging.note_joined(envelope.resync, envelope.index, status)
             for span in envelope.bounds[: envelope.span_count]:
                 if vector_raise(&self.keys.applied, span.origin, span.upto) < 0:
@@ -410,6 +418,8 @@ cdef class BatchApplier:
         while True:
             with nogil:
                 status = self._apply_fitting(&r, &body)
+            if status == Status.WOULD_BLOCK:
+                return freeing_steps(self.keys, body)
             if status != Status.ERR_GUARD:
                 self.keys.errors.check(status)
                 return None
@@ -433,7 +443,9 @@ cdef class BatchApplier:
                 needs = self._group_needs(body, set(), used)
             if needs:
                 return needs[0]
-            if later := _transactions_beyond(self.keys, body, [states[key][3] for key in states if key in used]):
+            # A node pulls most keys that change while it bootstraps them, and would never get to their transactions.
+            positions = [states[key][3] for key in used if states[key][3] and _is_filled(self.keys, key)]
+            if later := _transactions_beyond(self.keys, body, positions):
                 return LaterTransactions(later)
             for key in used if (fences := self.keys.fences) is not None else ():
                 if fences.refusal(states[key][0], origin := origins[key]):
@@ -455,7 +467,10 @@ cdef class BatchApplier:
                 self.staging.drop_kept(key, (0, origins[key]))
 
     cdef int _apply_fitting(self, Reader* r, Slice* body) noexcept nogil:
-        """Apply groups whose guards hold on what is stored. ERR_GUARD: *body, the last one, needs a closer look."""
+        """Apply groups whose guards hold on what is stored. ERR_GUARD: *body, the last one, needs a closer look.
+
+        WOULD_BLOCK: it `awaits_freeing`.
+        """
         cdef Reader group
         cdef Reader ahead = r[0]
         cdef uint64_t hashes[PREFETCHED_GROUPS]
@@ -485,6 +500,8 @@ cdef class BatchApplier:
                     return status
             if self._group_applied(body[0]):
                 continue
+            if self.joins.in_steps and not self.keys.all_freed and (status := awaits_freeing(self.keys, body[0])):
+                return Status.WOULD_BLOCK if status > 0 else status
             if reader_left(&group):
                 # One change finds out by itself whether it fits; of several none may be in before all do.
                 status = self._group_fits(body[0])
@@ -655,11 +672,17 @@ cdef object _write_after(const Change* change, const Head* stored, before):
     return before
 
 
+cdef bint _is_filled(Keyspace keys, bytes entry_key) except -1:
+    cdef Slice key = bytes_slice(entry_key)
+    keys.errors.check(keys.load(key.data[0], slice_of(key.data + 1, key.size - 1)))
+    return keys.background() != &keys.nothing
+
+
 cdef dict _transactions_beyond(Keyspace keys, Slice body, list vectors):
     """The positions of these vectors that the store lacks even after it has applied a group."""
     cdef Reader group = reader_of(body)
     cdef Change change
-    if not any(vectors):
+    if not vectors:
         return {}
     wanted = {}
     for each in vectors:

@@ -6,8 +6,8 @@ from libc.stdint cimport int64_t, uint64_t
 import errno
 
 from everwrite.crdt.change cimport PART_ELEMENT_STATE, Change, Part, change_parse, change_validate, part_next
-from everwrite.crdt.state cimport KIND_LAST, head_is_cleared
-from everwrite.keys.freeing cimport op_free
+from everwrite.crdt.state cimport KIND_LAST
+from everwrite.keys.freeing cimport free_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.swept cimport offer_sweep, withdraw_sweep
 from everwrite.replica.log.frames cimport StagedPieces, log_pieces
@@ -15,6 +15,7 @@ from everwrite.replica.space.horizon cimport Settler
 from everwrite.replica.ttl.field_conflicts cimport has_field_ends
 from everwrite.replica.ttl.lifetime_conflicts cimport has_lifetime_ends
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber
+from everwrite.replica.receiving.large_targets cimport sweeps_large_key
 from everwrite.replica.receiving.shadow_key cimport ParsedState, ShadowKey
 from everwrite.replica.receiving.staging cimport head_of_state
 from everwrite.storage.memtable cimport Memtable
@@ -235,14 +236,7 @@ cdef class LargeJoin:
 
     cdef bint _free_cleared(self) except -1:
         """Free entries of the key's deleted collections, which the shadow would do in one step."""
-        cdef Keyspace keys = self.keys
-        cdef Slice key = self.parsed.change.key
-        cdef int i
-        keys.errors.check(keys.load(key.data[0], slice_of(key.data + 1, key.size - 1)))
-        for i in range(keys.head.collection_count):
-            if head_is_cleared(&keys.head, keys.head.collections[i].kind):
-                return keys.errors.check(op_free(keys, FREED_PER_JOIN_STEP)) > 0
-        return False
+        return self.keys.errors.check(free_key(self.keys, self.parsed.change.key, FREED_PER_JOIN_STEP)) > 0
 
     cdef int merge(self, Settler settler, bint logs) except? -1:
         cdef Keyspace keys = self.keys, shadow = self.copy.shadow
@@ -299,7 +293,7 @@ cdef class LargeJoins:
         cdef LargeJoin join
         if not self.in_steps:
             return None
-        joins = [_join_of(self, each, True) for each in states if _takes_steps(each)]
+        joins = [_join_of(self, each, True) for each in states if _takes_steps(self.keys, each)]
         for join in joins:
             if not join.is_ready or (join.copy is not None and join.copy.is_stale()):
                 return Joining(tuple([each.step for each in joins]))
@@ -391,9 +385,11 @@ cdef class LargeJoins:
         return 0
 
 
-cdef bint _takes_steps(state) except -1:
+cdef bint _takes_steps(Keyspace keys, state) except -1:
     cdef Slice whole = spooled_slice(state)
-    return type(state) is Spool or whole.size - head_of_state(whole).size > part_format.PART_BYTES
+    if type(state) is Spool or whole.size - head_of_state(whole).size > part_format.PART_BYTES:
+        return True
+    return sweeps_large_key(keys, whole)
 
 
 cdef LargeJoin _join_of(LargeJoins joins, state, bint creates):

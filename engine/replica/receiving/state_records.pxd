@@ -18,6 +18,11 @@ from everwrite.replica.receiving.inbound cimport BatchApplier
 from everwrite.replica.receiving.staging cimport Staging
 from everwrite.util.coding cimport Slice
 
+cdef enum:
+    # With so many joins pending, batches that add to them wait. A replica has slack: its stream has clients' writes.
+    DEFERRED_BY_AUTHOR = 1
+    DEFERRED_BY_REPLICA = 3
+
 
 # Apply another replica's record. Returns None, or the `Dependency` or `Joining` that it waits for.
 cdef object apply_record(BatchApplier receiver, DecodedBatch decoded, waived)

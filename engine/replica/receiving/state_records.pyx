@@ -13,6 +13,7 @@ from everwrite.keys.merge cimport apply_change
 from everwrite.replica.receiving.decoded_batch cimport DecodedBatch, is_claim_batch
 from everwrite.replica.receiving.dependencies cimport positions_of_transactions
 from everwrite.replica.receiving.inbound cimport BatchApplier, admit_group
+from everwrite.replica.receiving.large_targets cimport set_aside_sweeps
 from everwrite.replica.receiving.staging cimport Staging
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -31,9 +32,6 @@ __all__ = ["apply_and_record", "has_deferred_joins", "join_deferred", "set_recor
 cdef Slice MARKER_KEY = slice_of(b"\x01record", 7)
 
 cdef enum RecordLimit:
-    # With so many joins pending, further parts wait. A replica has slack, because its stream carries clients' writes.
-    DEFERRED_BY_AUTHOR = 1
-    DEFERRED_BY_REPLICA = 3
     RECORD_HEAD_BYTES = 256     # of a frame, without its dependencies, claim and states
 
 
@@ -176,23 +174,25 @@ cdef int note_replayed_record(Staging staging, Slice header) except -1:
 
 
 cdef object _take_recorded(BatchApplier receiver, Batch envelope, Dot marker, dict requires, int deferred_max):
-    """Join a batch of states, and log it. A large state is joined later, so that the stream goes on meanwhile."""
+    """Join a batch of states, and log it. A large key is joined later, so that the stream goes on meanwhile."""
     cdef Staging staging = receiver.staging
     cdef bint is_usable = True
     cdef int refusal = 0
     resync, index, body = envelope.resync, envelope.index, envelope.body
-    part = _only_part(envelope)
-    if part is not None and len(staging.deferred) >= deferred_max:
+    part, sweeps = _only_part(envelope), []
+    if part is None and receiver.keys.fences is not None:
+        body, _, refusal = receiver.keys.fences.screen_states(body, [])
+    others = set_aside_sweeps(receiver.joins, bytes_slice(body), sweeps)
+    if (part is not None or sweeps) and len(staging.deferred) >= deferred_max:
         return deferred_joins(receiver)
     header = RecordHeader(resync, index, 0, requires, b"")
     _reserve_record(receiver.keys, header, body)
     staging.rewind(resync, index)
     if resync and staging.parts.waiting:
-        staging.drop_abandoned(resync, index, body)
+        staging.drop_abandoned(resync, index, envelope.body)
     if part is None:
-        if receiver.keys.fences is not None:
-            body, _, refusal = receiver.keys.fences.screen_states(body, [])
-        _merge_recorded(receiver, body)
+        _merge_recorded(receiver, body if others is None else others)
+        staging.deferred += [(resync, key, state) for key, state in sweeps]
     elif is_usable := staging.is_next_part(resync, part):   # a restart loses the earlier parts
         for key, state in staging.take_parts(resync, envelope.content.data, envelope.content.size, False):
             staging.deferred.append((resync, key, state))

@@ -11,6 +11,7 @@ from everwrite.crdt.change cimport PART_HEAD, Change, Part, change_parse, is_par
 from everwrite.crdt.state cimport SPACE_USER, Head, head_context_dict, head_decode, head_free, head_init
 from everwrite.keys.elements cimport spell_out_context
 from everwrite.replica.receiving.decoded_batch cimport validate_batch
+from everwrite.replica.receiving.large_targets cimport set_aside_sweeps
 from everwrite.replica.repair.state_parts cimport encode_small_state, snapshot_parts
 from everwrite.replica.receiving.state_records cimport record_repair
 from everwrite.replica.store cimport Store
@@ -232,8 +233,10 @@ def join_state_batch(
         # Parts of a state that is large come in several messages of one conversation.
         waiting = dict(store.receiver.staging.parts.waiting)
         whole = store.receiver.staging.take_parts(scope, data, size, False)
-        news = []
-        for key, each in whole:
+        sweeps, news = [], []
+        if in_steps and (others := set_aside_sweeps(store.receiver.joins, slice_of(data, size), sweeps)) is not None:
+            data, size = <bytes>others, len(others)
+        for key, each in whole + sweeps:
             state = spooled_slice(each)
             if _brings_news(store, state.data, state.size):
                 news.append((key, each))
