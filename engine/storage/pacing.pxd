@@ -22,5 +22,5 @@ cdef struct Pace:
 
 cdef Pace flush_pace(LsmFiles lsm, bint backlog) noexcept
 cdef Pace compaction_pace(LsmFiles lsm, bint backlog) noexcept
-# Account for an entry of so many bytes, and rest if that is due. Returns whether it has slept.
+# Account for an entry of so many bytes, and rest if that is due. Returns whether it has time to sync often.
 cdef bint pace_entry(Pace* pace, size_t size) noexcept nogil

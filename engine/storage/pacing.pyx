@@ -17,6 +17,8 @@ cdef enum Pacing:
     CREDIT_NS_MAX = 20_000_000
     SLEEP_NS_MAX = 2_000_000           # so that it soon notices that the map is idle
     IN_USE_NS = 5_000_000              # after the last read or write
+    # A follower gets its batches in intervals, and their syncs would wait behind a long one of the job.
+    RECENT_USE_NS = 1_000_000_000
     # A flush is thus done before the next memtable is a quarter full, and compactions keep up with the flushes.
     FLUSH_LEAD = 4
     COMPACTION_LEAD = 16
@@ -47,7 +49,7 @@ cdef Pace compaction_pace(LsmFiles lsm, bint backlog) noexcept:
 
 cdef bint pace_entry(Pace* pace, size_t size) noexcept nogil:
     cdef uint64_t now, uses
-    cdef bint ahead, sleeps
+    cdef bint ahead
     cdef timespec rest
     pace.done_bytes += size + Pacing.ENTRY_COST_BYTES
     if pace.done_bytes - pace.checked_bytes < Pacing.SLICE_BYTES:
@@ -62,8 +64,7 @@ cdef bint pace_entry(Pace* pace, size_t size) noexcept nogil:
     pace.credit_ns, pace.resumed_ns = min(pace.credit_ns, <int64_t>Pacing.CREDIT_NS_MAX), now
     if pace.credit_ns <= 0:
         return False
-    sleeps = ahead and now - pace.used_ns < Pacing.IN_USE_NS
-    if sleeps:
+    if ahead and now - pace.used_ns < Pacing.IN_USE_NS:
         rest.tv_sec, rest.tv_nsec = 0, min(pace.credit_ns, <int64_t>Pacing.SLEEP_NS_MAX)
         nanosleep(&rest, NULL)
     else:
@@ -71,4 +72,4 @@ cdef bint pace_entry(Pace* pace, size_t size) noexcept nogil:
         sched_yield()
     pace.resumed_ns = ew_monotonic_ns()
     pace.credit_ns -= <int64_t>(pace.resumed_ns - now)
-    return sleeps
+    return ahead and now - pace.used_ns < Pacing.RECENT_USE_NS

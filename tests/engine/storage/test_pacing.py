@@ -1,4 +1,4 @@
-"""Flushes and compactions give way to readers, unless they are behind. Only a job that rests syncs in small steps."""
+"""Flushes and compactions give way to readers, unless they are behind. Only a job with time to rest syncs often."""
 
 import time
 from random import Random
@@ -57,6 +57,14 @@ def test_a_job_rests_while_the_map_is_in_use_and_it_keeps_up(compacts, beside, r
         job.lsm.flush_frozen()
     assert job.syncs > 1 if rests else job.syncs == 1
     assert {key: job.lsm[key] for key in VALUES} == VALUES
+
+
+@pytest.mark.slow
+def test_a_job_syncs_often_between_the_batches_of_a_follower():
+    job, uses = Job(), [Job.read]
+    job.beside = lambda _: uses and uses.pop()(job)
+    job.lsm.flush_frozen()
+    assert job.syncs > 1
 
 
 @pytest.mark.slow
