@@ -2,6 +2,9 @@
 
 A turn of trio's loop costs as much as several requests, and a replicated write needs four wake-ups. So after a service
 has had work, the loop waits for all services itself, until trio has a runnable task, I/O or a deadline.
+
+Trio looks for I/O only after it has run all runnable tasks, and periodic tasks wake together. So the loop also serves
+between the steps of tasks: a request waits for one step, not for the whole turn.
 """
 
 cimport cython
@@ -24,6 +27,8 @@ cdef enum:
     STAY_NS_MAX = 500_000_000
     # How long trio may be kept waiting while it cannot be told whether it has I/O.
     DOUBT_NS = 2_000_000
+    # How long tasks run before the services get in between, so that short steps still hand them work in batches.
+    TASKS_NS_MIN = 200_000
 
 # How often a service that is paused is tried again.
 PAUSE_SECONDS = 0.005
@@ -40,23 +45,25 @@ cdef class Service:
 
 @cython.final
 cdef class _Runnable:
-    """A trio instrument that times the steps of tasks, and counts those that wait for one, in this turn too."""
+    """A trio instrument that times the steps of tasks, counts those that wait for one, and serves between them."""
 
     cdef Py_ssize_t count
-    cdef Stalls stalls
+    cdef NativeLoop loop
 
-    def __cinit__(self, Stalls stalls):
-        self.stalls = stalls
+    def __cinit__(self, NativeLoop loop):
+        self.loop = loop
 
     def task_scheduled(self, _task):
         self.count += 1
 
     def before_task_step(self, _task):
         self.count -= self.count > 0
-        self.stalls.begin_step()
+        self.loop._stalls.begin_step()
 
     def after_task_step(self, task):
-        self.stalls.end_step(task)
+        self.loop._stalls.end_step(task)
+        if self.count:
+            self.loop._serve_between_steps()
 
 
 cdef tuple _trio_internals():
@@ -82,11 +89,15 @@ cdef class NativeLoop:
     cdef _Runnable _runnable
     cdef Stalls _stalls
     cdef object _next_deadline, _clock
+    cdef int64_t _tasks_until_ns        # monotonic; no service is served between steps before it
+    cdef dict _scopes                   # by service, the cancel scope of its task
+    cdef dict _failures                 # by service, what it has raised between steps; it is not served again
     cdef readonly int trio_poller
 
     def __cinit__(self, Stalls stalls=None):
         self._stalls = stalls or Stalls()
-        self._services, self._runnable, self.trio_poller = [], _Runnable(self._stalls), -1
+        self._services, self._runnable, self.trio_poller = [], _Runnable(self), -1
+        self._scopes, self._failures = {}, {}
 
     async def run(self, Service service not None):
         """Serve until the service's descriptor is closed, or cancellation. Raises what the service raises."""
@@ -101,24 +112,31 @@ cdef class NativeLoop:
             gc.callbacks.append(self._stalls.note_collection)
         self._services.append(service)
         try:
-            while service.descriptor >= 0:
-                try:
-                    await trio.lowlevel.wait_readable(service.descriptor)
-                except trio.ClosedResourceError:
-                    return
-                paused_ns = 0
-                while service.descriptor >= 0 and not self._stay(service):
-                    service.paused = True
-                    paused_ns -= ew_monotonic_ns()
-                    await trio.sleep(PAUSE_SECONDS)
-                    paused_ns += ew_monotonic_ns()
-                self._stalls.add("write-backlog", service, paused_ns)
+            with trio.CancelScope() as self._scopes[service]:
+                await self._follow(service)
         finally:
             self._services.remove(service)
+            del self._scopes[service]
             if not self._services:
                 self.trio_poller = -1
                 trio.lowlevel.remove_instrument(self._runnable)
                 gc.callbacks.remove(self._stalls.note_collection)
+            if service in self._failures:
+                raise self._failures.pop(service)
+
+    async def _follow(self, Service service):
+        while service.descriptor >= 0:
+            try:
+                await trio.lowlevel.wait_readable(service.descriptor)
+            except trio.ClosedResourceError:
+                return
+            paused_ns = 0
+            while service.descriptor >= 0 and service not in self._failures and not self._stay(service):
+                service.paused = True
+                paused_ns -= ew_monotonic_ns()
+                await trio.sleep(PAUSE_SECONDS)
+                paused_ns += ew_monotonic_ns()
+            self._stalls.add("write-backlog", service, paused_ns)
 
     cdef bint _stay(self, Service first) except -1:
         """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
@@ -130,9 +148,39 @@ cdef class NativeLoop:
         return True
 
     cdef inline int _serve(self, Service service) except -1:
+        cdef int64_t began_ns = self._stalls.began_ns
         cdef int served = service.serve()
         self._stalls.end_step(service)
+        # Tasks get at least as long as the service has taken, so that a saturated one at most doubles a turn.
+        self._tasks_until_ns = self._stalls.began_ns + max(self._stalls.began_ns - began_ns, <int64_t>TASKS_NS_MIN)
         return served
+
+    cdef void _watch_services(self, pollfd* watched) noexcept:
+        cdef Py_ssize_t i
+        cdef Service service
+        for i in range(len(self._services)):
+            service = self._services[i]
+            watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
+
+    cdef _serve_between_steps(self):
+        """Serve each service that has work, once. Trio would only log an instrument's error, so the task raises it."""
+        cdef pollfd watched[SERVICES_MAX]
+        cdef timespec timeout = timespec(0, 0)
+        cdef Py_ssize_t i, count = len(self._services)
+        cdef Service service
+        if self._stalls.began_ns < self._tasks_until_ns:
+            return
+        self._watch_services(watched)
+        if ppoll(watched, count, &timeout, NULL) <= 0:
+            return
+        for i in range(count):
+            service = self._services[i]
+            if watched[i].revents & POLLIN and service.descriptor >= 0:
+                try:
+                    self._serve(service)
+                except BaseException as error:
+                    service.paused, self._failures[service] = True, error
+                    self._scopes[service].cancel()
 
     cdef _serve_all(self, Service first):
         cdef pollfd watched[SERVICES_MAX + 1]
@@ -142,15 +190,12 @@ cdef class NativeLoop:
         cdef double deadline, planned = -INFINITY, seconds
         cdef int ready
         cdef bint armed
-        cdef Service service
         while self._runnable.count == 0 and first.descriptor >= 0:
             # A callback can move a deadline without waking a task.
             if (deadline := self._next_deadline()) != planned:
                 planned, seconds = deadline, self._clock.deadline_to_sleep_time(deadline)
                 until = min(end, <int64_t>ew_monotonic_ns() + <int64_t>(min(max(seconds, 0.0), 1.0) * 1e9))
-            for i in range(count):
-                service = self._services[i]
-                watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
+            self._watch_services(watched)
             watched[count] = pollfd(self.trio_poller, POLLIN, 0)
             if (now := <int64_t>ew_monotonic_ns()) >= until:
                 return

@@ -2,6 +2,7 @@
 
 import select
 import socket
+import time
 
 import pytest
 import trio
@@ -72,3 +73,58 @@ async def test_a_paused_service_holds_up_no_other_and_goes_on_later(hosts):
             assert await waiting.receive_some() == b"+PONG\r\n"
         for host in hosts:
             close_frontend(host.frontend)
+
+
+async def run_in_one_turn(step, count):
+    async def task():
+        time.sleep(0.002)  # noqa: ASYNC251 - a long step
+        step()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(count):
+            nursery.start_soon(task)
+
+
+@pytest.mark.trio
+async def test_clients_are_served_between_the_steps_of_one_turn(hosts):
+    host, replies = hosts[0], []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve_frontend, host.frontend)
+        with socket.create_connection(("127.0.0.1", host.port)) as client:
+
+            def step():
+                if select.select([client], [], [], 0)[0]:
+                    replies.append(client.recv(100))
+                client.sendall(b"PING\r\n")
+
+            await eventually_async(lambda: host.frontend.connected_clients)
+            await run_in_one_turn(step, 20)
+        for each in hosts:
+            close_frontend(each.frontend)
+    assert len(replies) >= 2  # otherwise the first would come after the turn
+
+
+@pytest.mark.trio
+async def test_an_error_between_steps_ends_the_service_and_is_raised_by_its_task(hosts):
+    host, calls, raised = hosts[0], [], []
+
+    def fail():
+        calls.append(trio.lowlevel.current_task().name)
+        raise LookupError("broken")
+
+    async def serve():
+        with pytest.raises(LookupError, match="broken") as error:
+            await serve_frontend(host.frontend, crowded=fail)
+        raised.append(error.value)
+
+    clients = []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve)
+        await trio.testing.wait_all_tasks_blocked()
+        await run_in_one_turn(lambda: clients.append(socket.create_connection(("127.0.0.1", host.port))), 4)
+    for client in clients:
+        client.close()
+    for each in hosts:
+        close_frontend(each.frontend)
+    assert (len(calls), len(raised)) == (1, 1)
+    assert "run_in_one_turn" in calls[0]
