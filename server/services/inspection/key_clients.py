@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from operator import itemgetter
 from typing import Final
 
 from everwrite.server.common.util.callers import Caller
@@ -25,8 +26,9 @@ class KeyClients:
 
     def sample(self) -> None:
         """Advance the window."""
-        pairs = Counter((key, caller) for key, caller in self._take() if caller)
-        self._windows.append(pairs.most_common(PAIRS_MAX))
+        # Thousands of pairs, on the event loop: unlike `most_common(n)`, these steps run no Python code for each.
+        pairs = Counter(filter(itemgetter(1), self._take()))
+        self._windows.append(pairs.most_common()[:PAIRS_MAX])
 
     def of_key(self, key: bytes) -> list[Caller]:
         """The most frequent clients of a stored key."""
