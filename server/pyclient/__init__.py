@@ -1,20 +1,33 @@
 """Clients of Everwrite servers: `Client` blocks, `AsyncClient` runs under trio and asyncio."""
 
+import importlib.util
 from typing import TYPE_CHECKING, Any
 
-from everwrite.client.addresses import Address
-from everwrite.client.blocking import Client, Session
-
 if TYPE_CHECKING:
+    from everwrite.client.addresses import Address
     from everwrite.client.asynchronous import AsyncClient, AsyncSession
+    from everwrite.client.blocking import Client, Session
 
 __all__ = ["Address", "AsyncClient", "AsyncSession", "Client", "Session"]
 
+# Loaded on first use: a blocking client needs no event loop, and a node needs no client, only the reply types.
+_MODULES = {
+    "Address": "addresses",
+    "AsyncClient": "asynchronous",
+    "AsyncSession": "asynchronous",
+    "Client": "blocking",
+    "Session": "blocking",
+}
+
 
 def __getattr__(name: str) -> Any:
-    # Whoever blocks needs no event loop.
-    if name in ("AsyncClient", "AsyncSession"):
-        from everwrite.client import asynchronous
-
-        return getattr(asynchronous, name)
+    if name in _MODULES:
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    # `import everwrite.client` alone gives access to the submodules.
+    if name.isidentifier() and importlib.util.find_spec(f"{__name__}.{name}"):
+        return importlib.import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -12,13 +12,19 @@ import ssl
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import httpx2
 import trio
 
+from everwrite.server.common.util.lazy_module import LazyModule
 from everwrite.server.common.util.urls import check_http_url
 from everwrite.util.tls import tls_context, tls_failure
+
+if TYPE_CHECKING:
+    import httpx2
+else:
+    # Most nodes never send a request.
+    httpx2 = LazyModule("httpx2")
 
 __all__ = [
     "Endpoint",
@@ -147,7 +153,6 @@ async def post_json(url: str, body: bytes) -> None:
     Credentials in the URL are sent as basic authentication. The caller sets the deadline. Raises OSError on failure and
     unless the status is 2xx; the message never contains the URL's credentials, path or query.
     """
-    _check_url(url, "the URL")
     with _os_errors():
         try:
             async with (
@@ -185,6 +190,7 @@ def _check_url(url: str, name: str) -> None:
 
 def _external_client(url: str) -> httpx2.AsyncClient:
     """A client that obeys `http_proxy`, `https_proxy` and `no_proxy`. Unlike in httpx2, `all_proxy` is ignored."""
+    _check_url(url, "the URL")
     target, tls = httpx2.URL(url), tls_context()
     proxy = urllib.request.getproxies().get(target.scheme)
     if proxy is None or urllib.request.proxy_bypass(target.netloc.decode()):

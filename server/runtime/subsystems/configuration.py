@@ -8,8 +8,6 @@ from functools import partial
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.policies import allowed_resolvers, configured_policies
 from everwrite.server.control.config_sync.config_agent import ConfigAgent
-from everwrite.server.control.config_sync.etcd_agent import EtcdAgent
-from everwrite.server.control.config_sync.etcd_client import EtcdClient
 from everwrite.server.control.config_sync.roll import roll_of
 from everwrite.server.replication.protocol.wire.request_kinds import CONFIG
 from everwrite.server.runtime.subsystems.core import Core
@@ -24,6 +22,9 @@ def assemble_configuration(core: Core, messaging: Messaging, routing: Routing) -
     config, membership = core.config, core.membership
     make: Callable[..., ConfigAgent] = ConfigAgent
     if config.etcd is not None:
+        from everwrite.server.control.config_sync.etcd_agent import EtcdAgent
+        from everwrite.server.control.config_sync.etcd_client import EtcdClient
+
         make = partial(
             EtcdAgent,
             etcd=EtcdClient(config.etcd),

@@ -26,35 +26,9 @@ import click
 
 from everwrite.errors import ConfigError, EverwriteError, LockedError, NotRunningError, PortInUseError, first_of
 from everwrite.server.common.settings.main_settings import MAIN_NODE_SETTINGS
-from everwrite.server.tools.cmdline.cluster import cluster
 from everwrite.server.tools.cmdline.config import config
-from everwrite.server.tools.cmdline.conflicts import bucket, conflicts, why
-from everwrite.server.tools.cmdline.data.assess import assess
-from everwrite.server.tools.cmdline.data.backup import backup, backups, restore
-from everwrite.server.tools.cmdline.data.erase import erase, erasures
-from everwrite.server.tools.cmdline.data.kafka_sink import kafka_sink
-from everwrite.server.tools.cmdline.data.tail import tail
-from everwrite.server.tools.cmdline.data.transfer import export, import_
-from everwrite.server.tools.cmdline.database import database
-from everwrite.server.tools.cmdline.health import health
-from everwrite.server.tools.cmdline.home import home
-from everwrite.server.tools.cmdline.lane import lane
-from everwrite.server.tools.cmdline.operations import operations
-from everwrite.server.tools.cmdline.ownership import ownership
-from everwrite.server.tools.cmdline.preset import preset
-from everwrite.server.tools.cmdline.region import region
-from everwrite.server.tools.cmdline.repair import repair
-from everwrite.server.tools.cmdline.repair_clock import repair_clock
-from everwrite.server.tools.cmdline.resolver import resolver
-from everwrite.server.tools.cmdline.ring import ring
-from everwrite.server.tools.cmdline.status import status as cluster_status
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option
-from everwrite.server.tools.cmdline.support.sections import SectionedGroup
-from everwrite.server.tools.cmdline.traffic.anycast import anycast
-from everwrite.server.tools.cmdline.traffic.dns import dns
-from everwrite.server.tools.cmdline.traffic.share import share
-from everwrite.server.tools.cmdline.upgrade import upgrade
-from everwrite.server.tools.cmdline.user import user
+from everwrite.server.tools.cmdline.support.sections import LazyCommands, SectionedGroup
 from everwrite.util.quantities import unit_of
 from everwrite.util.terminal import escape_lines
 
@@ -77,6 +51,41 @@ LAB_SECONDS_MAX = 30.0
 LAB_START_SECONDS_MAX = 150.0
 # Between young collections. Python's default of 700 promotes the objects of requests in flight.
 GC_ALLOCATIONS = 10_000
+# The commands of other modules, as MODULE:NAME in this package.
+COMMANDS = {
+    "anycast": "traffic.anycast:anycast",
+    "assess": "data.assess:assess",
+    "backup": "data.backup:backup",
+    "backups": "data.backup:backups",
+    "bucket": "conflicts:bucket",
+    "cluster": "cluster:cluster",
+    "conflicts": "conflicts:conflicts",
+    "database": "database:database",
+    "dns": "traffic.dns:dns",
+    "erase": "data.erase:erase",
+    "erasures": "data.erase:erasures",
+    "export": "data.transfer:export",
+    "health": "health:health",
+    "home": "home:home",
+    "import": "data.transfer:import_",
+    "kafka-sink": "data.kafka_sink:kafka_sink",
+    "lane": "lane:lane",
+    "operations": "operations:operations",
+    "ownership": "ownership:ownership",
+    "preset": "preset:preset",
+    "region": "region:region",
+    "repair": "repair:repair",
+    "repair-clock": "repair_clock:repair_clock",
+    "resolver": "resolver:resolver",
+    "restore": "data.backup:restore",
+    "ring": "ring:ring",
+    "share": "traffic.share:share",
+    "status": "status:status",
+    "tail": "data.tail:tail",
+    "upgrade": "upgrade:upgrade",
+    "user": "user:user",
+    "why": "conflicts:why",
+}
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -149,7 +158,9 @@ def _show_version(context: click.Context, _option: click.Parameter, wanted: bool
         context.exit()
 
 
-@click.group(cls=SectionedGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=SectionedGroup, commands=LazyCommands(COMMANDS), context_settings={"help_option_names": ["-h", "--help"]}
+)
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_show_version, help="Print the version."
 )
@@ -157,39 +168,7 @@ def cli() -> None:
     """Everwrite: a multi-region, active-active key-value database."""
 
 
-cli.add_command(anycast)
-cli.add_command(assess)
-cli.add_command(backup)
-cli.add_command(backups)
-cli.add_command(bucket)
-cli.add_command(cluster)
 cli.add_command(config)
-cli.add_command(conflicts)
-cli.add_command(why)
-cli.add_command(resolver)
-cli.add_command(lane)
-cli.add_command(region)
-cli.add_command(dns)
-cli.add_command(export)
-cli.add_command(health)
-cli.add_command(database)
-cli.add_command(home)
-cli.add_command(ownership)
-cli.add_command(import_)
-cli.add_command(erase)
-cli.add_command(erasures)
-cli.add_command(operations)
-cli.add_command(repair)
-cli.add_command(repair_clock)
-cli.add_command(restore)
-cli.add_command(ring)
-cli.add_command(share)
-cli.add_command(cluster_status)
-cli.add_command(tail)
-cli.add_command(kafka_sink)
-cli.add_command(upgrade)
-cli.add_command(user)
-cli.add_command(preset)
 
 
 @cli.command()
@@ -316,11 +295,15 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
         run = partial(run_witness, config)
     else:
         from everwrite.server.runtime.node import run_node
-        from everwrite.server.tools.labs.node_link import LabLink
         from everwrite.storage.huge_pages import keep_spare_pages
 
         keep_spare_pages()
-        run = partial(run_node, config, LabLink(lab_folder) if lab_folder else None, load)
+        lab = None
+        if lab_folder:
+            from everwrite.server.tools.labs.node_link import LabLink
+
+            lab = LabLink(lab_folder)
+        run = partial(run_node, config, lab, load)
         if config.certs is not None:
             # Otherwise the first comparison with a peer would stall the event loop to load numpy.
             importlib.import_module("everwrite.reconcile")

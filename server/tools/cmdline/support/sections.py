@@ -1,12 +1,14 @@
-"""The top-level help of `everwrite`: its commands under headings."""
+"""The top-level group of `everwrite`: its commands, which load on demand, and their help under headings."""
 
 from __future__ import annotations
 
-from typing import Final
+import pkgutil
+from collections import UserDict
+from typing import Any, Final
 
 import click
 
-__all__ = ["SECTIONS", "SectionedGroup"]
+__all__ = ["SECTIONS", "LazyCommands", "SectionedGroup"]
 
 SECTIONS: Final = {
     "Run": "assess lab serve cluster preset certs version",
@@ -17,6 +19,16 @@ SECTIONS: Final = {
     "Route clients": "dns anycast share",
     "Recover a stopped node": "doctor repair-clock",
 }
+
+
+class LazyCommands(UserDict[str, Any]):
+    """Commands by name. A value MODULE:NAME is imported at its first use, so a command loads no other's module."""
+
+    def __getitem__(self, name: str) -> click.Command:
+        if isinstance(self.data[name], str):
+            self.data[name] = pkgutil.resolve_name(f"everwrite.server.tools.cmdline.{self.data[name]}")
+        command: click.Command = self.data[name]
+        return command
 
 
 class SectionedGroup(click.Group):

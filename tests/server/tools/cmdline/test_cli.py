@@ -102,6 +102,22 @@ def test_a_node_imports_the_libraries_for_peers_only_on_demand() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
+def test_a_node_imports_no_client_and_no_other_command() -> None:
+    unused = {"httpx2", "everwrite.client.blocking", "everwrite.server.tools.cmdline.data"}
+    program = (
+        "import sys, everwrite.server.tools.cmdline.cli, everwrite.server.runtime.node\n"
+        f"assert not (loaded := {unused} & set(sys.modules)), loaded\n"
+        "assert everwrite.client.blocking.Client is everwrite.client.Client\n"
+        "assert not hasattr(everwrite.client, 'missing')"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_each_command_is_registered_under_its_own_name() -> None:
+    assert [command.name for command in cli.cli.commands.values()] == list(cli.cli.commands)
+
+
 def test_serve_lists_every_setting(ew: Command) -> None:
     text = ew.output("serve", "--help")
     assert [setting.flag for setting in SETTINGS if setting.flag + " " not in text] == []
