@@ -2,6 +2,7 @@ from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.replica.store import Store
 
+def may_expire_within(store: Store, milliseconds: int) -> bool: ...
 def count_expired(store: Store, limit: int = ...) -> tuple[list[int], int, bool]: ...
 def reap_created(
     store: Store, limit: int, bound: ExpiryBound, created_after: int, cursor: bytes

@@ -1,6 +1,6 @@
 """Counting and freeing the expired keys whose removal waits for another replica."""
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.key_filter cimport KeyFilter
@@ -9,6 +9,11 @@ from everwrite.keys.ttl.expiry cimport ReapBound, op_reap_some
 from everwrite.keys.keyspace cimport ExpiredTotals
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, put_bytes
+
+
+def may_expire_within(Store store not None, int64_t milliseconds):
+    """Whether a key or field may have expired by then: a cheap check that can be true in vain."""
+    return not store.errors.closed and store.keyspace.next_deadline <= store.keyspace.clock.now_ms() + milliseconds
 
 
 def count_expired(Store store not None, int limit=TALLY_STEP):

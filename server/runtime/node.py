@@ -26,6 +26,7 @@ import trio
 
 import everwrite
 from everwrite.bindings.access import keep_system_resident
+from everwrite.bindings.expired_keys import may_expire_within
 from everwrite.bindings.freeing_steps import FreeingSteps
 from everwrite.bindings.write_counts import memtable_entries
 from everwrite.errors import (
@@ -353,7 +354,7 @@ class Node:
         store.defer_freeing()
         while True:
             busy = (
-                (store.user_changes != changes and store.may_have_ttls)
+                (store.user_changes != changes and may_expire_within(store, int(1000 * IDLE_SECONDS)))
                 or store.reap_due
                 or bool(store.expiry_conflicts)
             )

@@ -59,7 +59,9 @@ class FullDisks:
             # The store reports its own failures, and the next round tries again.
             with suppress(StorageError):
                 self._review()
-            busy, changes = self._store.user_changes != changes, self._store.user_changes
+            ring = self._membership.ring
+            busy = self._store.user_changes != changes and ring is not None and len(ring.data_nodes()) > 1
+            changes = self._store.user_changes
             # A lull would delay the announcement, since a disk can change without a write.
             await (next_beat if self._store.disk.is_low else next_poll)(poll_interval(busy=busy))
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from everwrite.bindings import access
-from everwrite.bindings.expired_keys import count_expired
+from everwrite.bindings.expired_keys import count_expired, may_expire_within
 from everwrite.errors import WrongTypeError
 from tests.fuzz.harness import Runner
 from tests.support.sampling import seeds
@@ -50,6 +50,15 @@ def test_dbsize_counts_the_keys_that_are_listed(seed):
         runner.frontend.close_all()
         one.reap_expired(defer_foreign=False)
         assert count_expired(one) == ([0] * 16, 0, False)
+
+
+def test_only_a_near_expiry_time_calls_for_frequent_removal():
+    with open_store(1, now_ms=START_MS) as store:
+        store.put(b"far", b"v", ttl=60)
+        store.reap_expired()
+        assert (may_expire_within(store, 59_999), may_expire_within(store, 60_000)) == (False, True)
+        store.put(b"near", b"v", ttl=0.4)
+        assert may_expire_within(store, 500)
 
 
 def test_waiting_keys_are_measured_once():
