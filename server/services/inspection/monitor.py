@@ -95,14 +95,19 @@ class Monitor:
             nursery.start_soon(self._memory.run)
             while True:
                 await next_beat(SAMPLE_SECONDS)
-                self.sample()
+                self.key_clients.sample()
+                await trio.lowlevel.checkpoint()  # together they would keep clients waiting for over a millisecond
+                self._sample_counts()
 
     def sample(self) -> None:
         """Advance the window."""
+        self.key_clients.sample()
+        self._sample_counts()
+
+    def _sample_counts(self) -> None:
         for client in self._frontend.take_evicted():
             holder = f"{host_of(client.address)} {client.name}".rstrip()
             self._overuse.note("Redis clients were closed for holding the most buffer memory", holder)
-        self.key_clients.sample()
         accesses, keys = self._frontend.key_samples.take()
         least = 1 if accesses == len(keys) else HOT_DRAWS_MIN
         drawn = Counter(keys).most_common(2 * HOT_KEYS_MAX)
