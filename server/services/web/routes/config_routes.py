@@ -59,8 +59,7 @@ def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object
 
     async def show(_request: Request) -> Response:
         """Get the cluster-wide configuration."""
-        voters = [name.rpartition("/")[0] for name in host.document.voters]
-        return json_response(_shown(host.document) | {"voters": voters})
+        return json_response(_with_voters(host.document))
 
     async def weights(_request: Request) -> Response:
         """Get the weights of the regions."""
@@ -104,7 +103,7 @@ def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object
 
     async def _answer(wish: Wish) -> Response:
         try:
-            return json_response(_shown(await host.change(wish)))
+            return json_response(_with_voters(await host.change(wish)))
         except VersionError as error:
             return error_response(409, "other_version", str(error), version=host.document.version)
 
@@ -115,6 +114,10 @@ def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object
         Route("/v1/config/history", history),
         Route("/v1/config/lead", lead, methods=["POST"]),
     ]
+
+
+def _with_voters(document: Document) -> dict[str, Any]:
+    return _shown(document) | {"voters": [name.rpartition("/")[0] for name in document.voters]}
 
 
 def _shown(document: Document) -> dict[str, Any]:

@@ -127,6 +127,7 @@ def test_over_http_it_changes_by_version_and_goes_back() -> None:
     assert call(node, "GET", "/v1/weights")[1] == empty | {"settings": {"regions": {}}}
     status, found = post(node, {"changes": {"buckets.a.policy": "siblings"}, "expect": 0})
     assert (status, found["version"], found["leader"], found["term"]) == (200, 1, "us-east", 1)
+    assert found == call(node, "GET", "/v1/config")[1]
     assert call(node, "GET", "/v1/buckets")[1] == [{"prefix": "a", "policy": "siblings", "resolver": None}]
     assert post(node, {"changes": {"features.resolvers": "on", "features.alerts": None}})[1]["version"] == 2
     status, found = post(node, {"settings": {"features": {"alerts": False}}, "expect": 0})
