@@ -72,6 +72,9 @@ class LeaderFaults:
                 self._kill(leader, nodes)
                 # In half of the cases the others elect a leader before the old one returns with its longer log.
                 first = self._rng.choice((nodes, others))
+                if len(nodes) > 3 and "os" in leader.options:
+                    # Each replica may have lost writes, so those of a sharded region wait for all the others.
+                    first = nodes
                 for node in first:
                     node.launch()
                 wait_served(first)

@@ -55,6 +55,7 @@ def test_a_node_of_the_previous_release_is_plotted_from_its_reports(tmp_path):
     region = Region(tmp_path, 2)
     old, new = region.nodes
     old.python = str(build_release(PREVIOUS_RELEASE))
+    old.variables["PYTHONPATH"] = ""  # it may name this checkout
     try:
         region.start()
         with old.client() as client:
