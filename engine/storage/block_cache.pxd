@@ -117,3 +117,7 @@ cdef class BlockCache:
     cdef void _insert(self, Table* table, size_t number, Block* block) noexcept nogil
     cdef void _evict(self) noexcept nogil
     cdef int _grow(self) noexcept nogil
+
+
+# Have the device fetch the parts of a range that are not in memory, up to 4 MiB. errno is EAGAIN if there are any.
+cdef void start_large_read(Files files, int file, uint64_t offset, size_t size) noexcept nogil

@@ -111,8 +111,7 @@ cdef int entries_check(
     return Status.OK
 
 
-cdef void _start_large_read(Files files, int file, uint64_t offset, size_t size) noexcept nogil:
-    """Have the device fetch the parts of a block that are not in memory. errno is EAGAIN if there are any."""
+cdef void start_large_read(Files files, int file, uint64_t offset, size_t size) noexcept nogil:
     cdef uint64_t end = offset + size
     cdef void* scratch = NULL
     cdef uint8_t byte
@@ -301,7 +300,7 @@ cdef class BlockCache:
         if self.attempt.log_end != NULL:
             set_errno(0)
             if size > LARGE_READ_STEP:
-                _start_large_read(self.files, table.file, offset, size)
+                start_large_read(self.files, table.file, offset, size)
             elif self.files.read_resident(table.file, offset, into, size) == Status.OK:
                 return size
             # Some file systems cannot read in the background.
@@ -367,7 +366,7 @@ cdef class BlockCache:
         out[0] = NULL
         # The usual block that the system has in memory is copied faster than a caller could let the GIL go for it.
         if self.cached_only and size > 2 * BLOCK_TARGET:
-            _start_large_read(self.files, table.file, offset, size)
+            start_large_read(self.files, table.file, offset, size)
             return Status.WOULD_BLOCK
         block = block_new(self.pool, offset, size)
         if block == NULL:

@@ -2,9 +2,10 @@
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
-from libc.stdint cimport UINT32_MAX, int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free
+from libc.stdint cimport SIZE_MAX, UINT32_MAX, int64_t, uint8_t, uint32_t, uint64_t
 
+from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.dead_ranges cimport RUN_MIN, DeadRange, RangeTree
 from everwrite.storage.memtable cimport (
     Entry, Memtable, entry_removed, entry_value, memtable_find, memtable_prefetch_entry, memtable_prefetch_slot,
@@ -12,12 +13,13 @@ from everwrite.storage.memtable cimport (
 )
 from everwrite.storage.merge_iterator cimport (
     Merge, merge_add_memtable, merge_add_run, merge_free, merge_init, merge_key, merge_next, merge_previous,
-    merge_refresh_newest, merge_removed, merge_seek, merge_seek_back, merge_seek_last, merge_value,
+    merge_refresh_newest, merge_removed, merge_seek, merge_seek_back, merge_seek_last, merge_seek_within, merge_value,
 )
 from everwrite.storage.overflow cimport begin_overflow
-from everwrite.storage.table_format cimport KEY_HASH_SEED, Table
+from everwrite.storage.prefix_filter cimport table_search
+from everwrite.storage.table_format cimport BLOCK_TARGET, KEY_HASH_SEED, Table
 from everwrite.storage.table_reader cimport (
-    TABLE_ABSENT, TABLE_FOUND, TABLE_REMOVED, table_get, table_prefetch, table_prefetch_entry,
+    TABLE_ABSENT, TABLE_FOUND, TABLE_REMOVED, table_get, table_has_page, table_prefetch, table_prefetch_entry,
 )
 from everwrite.storage.table_set cimport (
     SearchKey, TableRun, TableSet, is_trimmed, search_key_init, table_run_find, table_run_rank,
@@ -36,6 +38,8 @@ from everwrite.util.status cimport Status, check
 cdef enum:
     DETACHED_RUN_MIN = 2               # after a jump, stepping over a run also costs a seek, so shorter runs count
     HIDDEN_MAX = 2500                  # a filtered iterator stops at one of so many hidden entries
+    SKIPPING_PREFIX_MIN = 2            # nearly every run has keys with a shorter one
+    INDEX_SHARE = 4                    # the hash indexes of the newest runs may take this part of the block cache
     HEAP_EXCESS_BYTES = 16 << 20       # by which one update may take a memtable over its limit before it uses files
 
 
@@ -58,6 +62,7 @@ cdef struct LsmIterator:
     Buffer bounds                      # holds `lower` and `upper`
     Slice lower
     Slice upper
+    bint is_prefix                     # `lower` is a prefix, and the merge may lack the runs without it
     bint resident                      # the merge has the tables' resident entries in place of their files
     bint filtered
     int64_t now_ms
@@ -106,6 +111,17 @@ cdef int _get_resident(Memtable* entries, Slice key, Counted** holder, Slice* va
     counted_hold(&entries.counted)
     holder[0], value[0] = &entries.counted, entry_value(e)
     return TABLE_FOUND
+
+
+cdef inline bint _uses_index(BlockCache cache, Table* table, uint64_t key_hash, size_t index_bytes) noexcept nogil:
+    """Whether a lookup goes by a table's hash index, which with those of the newer runs has about `index_bytes`.
+
+    Hashing spreads even a few hot keys over all pages. If these do not fit, they only push the keys' blocks out.
+    """
+    return (
+        index_bytes <= cache.limit // INDEX_SHARE or table.mapped != NULL or cache.bypass
+        or table_has_page(table, key_hash)
+    )
 
 
 cdef void _add_resident(Lsm lsm, Merge* merge, const TableRun* run) noexcept nogil:
@@ -239,7 +255,7 @@ cdef class Lsm(LsmFiles):
         cdef SearchKey search
         cdef Table* table
         cdef bint resident = _is_resident_key(self, key)
-        cdef size_t i
+        cdef size_t i, index_bytes = 0
         cdef int status
         if version.tables.count == 0:
             return 0
@@ -253,10 +269,13 @@ cdef class Lsm(LsmFiles):
                 table = table_run_find(&version.tables.runs[i], &search)
             if table == NULL:
                 continue
+            index_bytes += version.tables.runs[i].count * table.page_count * BLOCK_TARGET
             if resident and table.resident != NULL:
                 status = _get_resident(<Memtable*>table.resident, key, &holder, value)
-            else:
+            elif _uses_index(self.cache, table, found.fixed_hash, index_bytes):
                 status = table_get(table, self.cache, key, found.fixed_hash, &holder, value)
+            else:
+                status = table_search(table, self.cache, key, found.fixed_hash, &holder, value)
             if status == TABLE_FOUND:
                 pin_release(pin)
                 pin.block = holder
@@ -390,6 +409,8 @@ cdef class Lsm(LsmFiles):
         return Status.OK
 
     cdef int bound(self, LsmIterator* it, Slice lower, Slice upper, int64_t now_ms) noexcept nogil:
+        if it.is_prefix:
+            it.is_prefix, it.withdrawals = False, SIZE_MAX      # the next move seeks in all runs again
         it.ranges = NULL
         it.filtered = False
         it.bounds.size = 0
@@ -415,6 +436,7 @@ cdef class Lsm(LsmFiles):
         status = self.bound(it, prefix, stem, now_ms)
         if it.ranges != NULL:
             it.bounds.data[it.bounds.size - 1] += 1
+        it.is_prefix = status == Status.OK and stem.size >= SKIPPING_PREFIX_MIN and not self.cache.bypass
         return status
 
     cdef int _prepare(self, LsmIterator* it, Slice* key) noexcept nogil:
@@ -684,10 +706,13 @@ cdef inline int _merge_step(Lsm lsm, LsmIterator* it, bint backwards) noexcept n
 
 cdef int _merge_seek(Lsm lsm, LsmIterator* it, Slice key, bint backwards, bint or_equal) noexcept nogil:
     cdef int status
-    if backwards:
-        return merge_seek_back(&it.merge, lsm.cache, key, or_equal)
-    status = merge_seek(&it.merge, lsm.cache, key)
-    if status == 1 and not or_equal and slice_equal(merge_key(&it.merge), key):
+    if it.is_prefix:
+        status = merge_seek_within(&it.merge, lsm.cache, it.lower, key, backwards, or_equal)
+    elif backwards:
+        status = merge_seek_back(&it.merge, lsm.cache, key, or_equal)
+    else:
+        status = merge_seek(&it.merge, lsm.cache, key)
+    if status == 1 and not (backwards or or_equal) and slice_equal(merge_key(&it.merge), key):
         status = merge_next(&it.merge, lsm.cache)
     return status
 

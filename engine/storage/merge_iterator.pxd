@@ -71,3 +71,10 @@ cdef inline bint merge_removed(const Merge* m) noexcept nogil:
     if m.order[0].file.table != NULL:
         return m.order[0].file.removed
     return entry_removed(m.order[0].memory.entry)
+
+
+# As `merge_seek`, or `merge_seek_back` if `backwards`, but without the runs that have no key with `prefix`. Until the
+# next seek, the entries without that prefix may therefore be outdated.
+cdef int merge_seek_within(
+    Merge* m, BlockCache cache, Slice prefix, Slice key, bint backwards, bint or_equal
+) noexcept nogil

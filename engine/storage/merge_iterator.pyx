@@ -12,6 +12,7 @@ from everwrite.storage.memtable_order cimport (
     cursor_seek_back,
     cursor_seek_last,
 )
+from everwrite.storage.prefix_filter cimport run_may_have_prefix
 from everwrite.storage.table_cursor cimport (
     table_cursor_free,
     table_cursor_init,
@@ -250,6 +251,24 @@ cdef int merge_seek_back(Merge* m, BlockCache cache, Slice key, bint or_equal) n
     m.backwards = True
     for i in range(m.count):
         if not _gather(m, &m.sources[i], _source_seek_back(&m.sources[i], cache, key, or_equal), &result):
+            break
+    return result
+
+
+cdef int merge_seek_within(
+    Merge* m, BlockCache cache, Slice prefix, Slice key, bint backwards, bint or_equal
+) noexcept nogil:
+    cdef Source* source
+    cdef size_t i
+    cdef int status, result = 0
+    m.live = 0
+    m.backwards = backwards
+    for i in range(m.count):
+        source = &m.sources[i]
+        status = 1 if source.file.table == NULL else run_may_have_prefix(&source.run, cache, prefix)
+        if status == 1:
+            status = _source_seek_back(source, cache, key, or_equal) if backwards else _source_seek(source, cache, key)
+        if not _gather(m, source, status, &result):
             break
     return result
 

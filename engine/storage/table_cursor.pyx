@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memset
 
-from everwrite.storage.block_cache cimport BlockCache, entries_check, stored_check
+from everwrite.storage.block_cache cimport BlockCache, entries_check, start_large_read, stored_check
 from everwrite.storage.table_format cimport (
     BLOCK_STORED,
     BLOCK_TRAILER,
@@ -88,6 +88,15 @@ cdef inline bint _goes_by_mapping(TableCursor* c, BlockCache cache) noexcept nog
     return c.table.mapped != NULL and not cache.bypass
 
 
+cdef void _start_reads_beyond(
+    TableCursor* c, BlockCache cache, uint64_t start, uint64_t end, bint backwards
+) noexcept nogil:
+    """Have the device fetch as much again as a long walk has passed, so that it is repeated only a few times."""
+    cdef uint64_t size = min(c.walked << OFFSET_BITS, start if backwards else c.table.size - end)
+    if size > AHEAD_MOST:
+        start_large_read(cache.files, c.table.file, start - size if backwards else end, size)
+
+
 cdef int _read_ahead(TableCursor* c, BlockCache cache, size_t number, bint backwards) noexcept nogil:
     """Read the block and those that will follow it, with one call."""
     cdef Table* table = c.table
@@ -114,6 +123,8 @@ cdef int _read_ahead(TableCursor* c, BlockCache cache, size_t number, bint backw
         if _reserve(&c.ahead, &c.ahead_capacity, size) < 0:
             return Status.ERR_MEMORY
         got = cache.read(table, table.offsets[first], c.ahead, size)
+        if got == Status.ERR_MISSED:
+            _start_reads_beyond(c, cache, table.offsets[first], table.offsets[end], backwards)
         if got < 0:
             return <int>got
         if <uint64_t>got < size:

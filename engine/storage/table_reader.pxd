@@ -4,7 +4,7 @@ Thread safety: an open table is immutable but for its slots; any number of threa
 that bypass these. The slots are the caller's to serialise, together with the block cache.
 """
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from everwrite.fs.files cimport Files
 from everwrite.storage.block_cache cimport BlockCache
@@ -67,3 +67,10 @@ cdef void hash_cursor_init(HashCursor* c, Table* table, uint64_t first, uint64_t
 cdef void hash_cursor_free(HashCursor* c) noexcept nogil
 # 1 standing on an entry, 0 at the end, negative error.
 cdef int hash_cursor_next(HashCursor* c, BlockCache cache) noexcept nogil
+
+
+# Whether `table_get` would find its index page in the cache.
+cdef bint table_has_page(const Table* table, uint64_t key_hash) noexcept nogil
+# For prefix_filter.pxd: a filter for each data block, and the balance of `table_search`.
+cdef uint32_t* table_prefix_filters(const Table* table) noexcept nogil
+cdef uint32_t* table_wasted_reads(const Table* table) noexcept nogil

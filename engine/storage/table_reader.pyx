@@ -169,7 +169,8 @@ cdef int _read_directory(Table* table) noexcept nogil:
     cdef size_t count = table.block_count + table.page_count
     cdef size_t i
     table.offsets = <uint64_t*>malloc((count + 1) * sizeof(uint64_t))
-    table.separators = <uint32_t*>malloc(table.block_count * sizeof(uint32_t))
+    # Followed by `table_prefix_filters` and `table_wasted_reads`.
+    table.separators = <uint32_t*>calloc(2 * table.block_count + 1, sizeof(uint32_t))
     table.heads = <uint64_t*>malloc(table.block_count * sizeof(uint64_t))
     table.slots = slots_new(count)
     if table.offsets == NULL or table.separators == NULL or table.heads == NULL or table.slots == NULL:
@@ -187,7 +188,7 @@ cdef int _read_directory(Table* table) noexcept nogil:
     table.offsets[count] = at
     if r.failed or r.at != r.end or at != table.directory.offset:
         return fault_corrupt(table.path, table.directory.offset, "the directory doesn't match the file")
-    table.memory = sizeof(Table) + count * 16 + table.block_count * 12 + table.directory.size + table.properties.size
+    table.memory = sizeof(Table) + count * 16 + table.block_count * 16 + table.directory.size + table.properties.size
     return _prepare_separators(table)
 
 
@@ -215,6 +216,14 @@ cdef Slice table_separator(const Table* table, size_t number) noexcept nogil:
     r.end = content + table.directory.size
     r.failed = False
     return get_slice(&r)
+
+
+cdef uint32_t* table_prefix_filters(const Table* table) noexcept nogil:
+    return table.separators + table.block_count
+
+
+cdef uint32_t* table_wasted_reads(const Table* table) noexcept nogil:
+    return table.separators + 2 * table.block_count
 
 
 cdef int table_open(
@@ -288,6 +297,11 @@ cdef void table_prefetch(const Table* table, uint64_t key_hash) noexcept nogil:
     cdef const Block* block = slot_block(table.cached[table.block_count + page])
     if block != NULL:
         prefetch_line(block_data(block) + (line - page * PAGE_LINES) * LINE_SIZE)
+
+
+cdef bint table_has_page(const Table* table, uint64_t key_hash) noexcept nogil:
+    cdef uint64_t fraction
+    return table.cached[table.block_count + full_product(key_hash, table.lines, &fraction) // PAGE_LINES] != 0
 
 
 cdef void table_prefetch_entry(const Table* table, uint64_t key_hash) noexcept nogil:
