@@ -1,12 +1,13 @@
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
+from everwrite.keys.ttl.expiry import ReapScan
 from everwrite.replica.store import Store
 
 def may_expire_within(store: Store, milliseconds: int) -> bool: ...
-def count_expired(store: Store, limit: int = ...) -> tuple[list[int], int, bool]: ...
+def count_expired(store: Store, limit: int = ..., scan: ReapScan | None = None) -> tuple[list[int], int, bool]: ...
 def reap_created(
-    store: Store, limit: int, bound: ExpiryBound, created_after: int, cursor: bytes
+    store: Store, limit: int, bound: ExpiryBound, created_after: int, cursor: bytes, scan: ReapScan | None = None
 ) -> tuple[int, bytes]: ...
 def reap_chosen(
-    store: Store, limit: int, bound: ExpiryBound, chosen: KeyFilter, cursor: bytes
+    store: Store, limit: int, bound: ExpiryBound, chosen: KeyFilter, cursor: bytes, scan: ReapScan | None = None
 ) -> tuple[int, bytes]: ...

@@ -43,9 +43,13 @@ class Damaged:
 
 
 class Joining(NamedTuple):
-    """Large states are being joined in steps. Take these, and then repeat the call that has returned this."""
+    """Large states are being joined in steps. Take these, and then repeat the call that has returned this.
+
+    `interval`: the seconds between steps that only poll; 0 leaves it to the caller.
+    """
 
     steps: tuple[Callable[[], bool], ...]
+    interval: float = 0.0
 
     def step(self) -> bool:
         """Take a step of each join. Returns whether more are needed. Raises StorageError; it can be repeated then."""

@@ -42,6 +42,7 @@ cdef class FaultyFiles(PosixFiles):
     `decide` returns None to go on, or an errno with which the call fails, nothing done; but a close has closed the file
     all the same. For a read or write it may return (0, n): n bytes of it are done, and the call answers so. An
     exception that it raises is kept in `error`, and the call fails with EIO: system calls have nobody to raise it to.
+    While `decide` is asked about a read, `reading` is its file descriptor and offset, unless other threads read too.
     `durable`: False lets syncs succeed without being made, where no power will be lost.
 
     Thread safety: that of `decide`.
@@ -50,6 +51,7 @@ cdef class FaultyFiles(PosixFiles):
     cdef object decide
     cdef bint durable
     cdef readonly object error
+    cdef readonly (int, int64_t) reading
 
     def __init__(self, decide, *, bint durable=True):
         self.decide = decide
@@ -89,10 +91,12 @@ cdef class FaultyFiles(PosixFiles):
 
     cdef int64_t _sys_pread(self, int handle, void* data, size_t size, int64_t offset) noexcept nogil:
         cdef size_t done = size
+        self.reading = handle, offset
         return -1 if self._fails(CALL_PREAD, size, &done) else PosixFiles._sys_pread(self, handle, data, done, offset)
 
     cdef int64_t _sys_preadv2(self, int handle, void* data, size_t size, int64_t offset) noexcept nogil:
         cdef size_t done = size
+        self.reading = handle, offset
         if self._fails(CALL_PREADV2, size, &done):
             return -1
         return PosixFiles._sys_preadv2(self, handle, data, done, offset)

@@ -30,3 +30,21 @@ cdef int atomic_finish(Keyspace keys, int status) noexcept nogil
 cdef void atomic_mark(Keyspace keys, Savepoint* savepoint) noexcept nogil
 # Roll back to a savepoint of the open group, which stays open. An error leaves the store failed.
 cdef int atomic_rewind(Keyspace keys, const Savepoint* savepoint) noexcept nogil
+
+
+cdef enum StepUndo:
+    # What takes back a step that writes entries, if one of its reads misses.
+    UNDO_NOTHING = 0                   # so its reads wait for the device
+    UNDO_ENCLOSING = 1                 # the open group, which cannot be logged after a miss
+    UNDO_OWN = 2                       # a group of its own
+
+
+cdef struct UndoableStep:
+    StepUndo undo
+    bint may_miss                      # of the `Attempt`, before the step
+
+
+# Call these around a step that writes entries but logs nothing, so that its reads may miss if the caller's may.
+cdef UndoableStep undoable_begin(Keyspace keys) noexcept nogil
+# Returns ERR_MISSED if a read has missed, and then the loaded key is void. Otherwise `status`, and nothing is undone.
+cdef int undoable_end(Keyspace keys, UndoableStep step, int status) noexcept nogil

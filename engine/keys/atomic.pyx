@@ -71,6 +71,28 @@ cdef int atomic_rewind(Keyspace keys, const Savepoint* savepoint) noexcept nogil
     return keys.errors.fail(status) if status < 0 else Status.OK
 
 
+cdef UndoableStep undoable_begin(Keyspace keys) noexcept nogil:
+    cdef UndoableStep step = UndoableStep(UNDO_NOTHING, keys.lsm.cache.attempt.may_miss)
+    if not step.may_miss:
+        return step
+    if keys.atomic:
+        step.undo = UNDO_ENCLOSING
+    elif not (keys.lsm.is_all_in_memtable() or keys.log.grouping or keys.log.group.size):
+        step.undo = UNDO_OWN if atomic_begin(keys) == Status.OK else UNDO_NOTHING
+    keys.lsm.cache.allow_misses(step.undo != UNDO_NOTHING)
+    return step
+
+
+cdef int undoable_end(Keyspace keys, UndoableStep step, int status) noexcept nogil:
+    keys.lsm.cache.allow_misses(step.may_miss)
+    if step.undo != UNDO_NOTHING and keys.lsm.cache.attempt.missed:
+        return (atomic_rollback(keys) if step.undo == UNDO_OWN else Status.OK) or Status.ERR_MISSED
+    if step.undo == UNDO_OWN:
+        keys.log.grouping = False
+        _close_group(keys)
+    return status
+
+
 cdef void _close_group(Keyspace keys) noexcept nogil:
     keys.atomic = keys.head_change_lost = False
     keys.lsm.active.undo = NULL

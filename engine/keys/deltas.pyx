@@ -93,7 +93,10 @@ cdef int delta_end(Keyspace keys) noexcept nogil:
     status = change_parse(buffer_slice(&keys.delta), &change)
     if status < 0:
         return keys.errors.fail(Status.ERR_MEMORY)
-    if keys.lsm.cache.attempt.log_end != NULL and (status := preload_merge(keys, &change)):
+    if keys.lsm.cache.attempt.missed:
+        return Status.ERR_MISSED
+    # The merge would end at its first miss, so the reads would not overlap.
+    if keys.lsm.cache.attempt.may_miss and keys.lsm.cache.cold_attempts and (status := preload_merge(keys, &change)):
         return status
     if keys.coalesces_from and (status := coalesce_delta(keys, &change)):
         return min(status, 0)

@@ -327,5 +327,5 @@ cdef int free_key(Keyspace keys, Slice entry_key, int limit) noexcept nogil:
             buffer_init(&task)
             status = _put_task_key(&task, key, kind) or _run_task(keys, buffer_slice(&task), limit)
             buffer_free(&task)
-            return keys.errors.fail(status) if status < 0 else status
+            return keys.errors.fail(status) if status < 0 and status != Status.ERR_MISSED else status
     return min(status, 0)

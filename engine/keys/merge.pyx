@@ -25,6 +25,7 @@ from everwrite.crdt.ttl.lifetimes cimport (
     newest_ttl_write, no_ttl_write, start_lifetimes,
 )
 from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes, ttl_setter
+from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.conflicts cimport (
     RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
@@ -130,14 +131,40 @@ cdef int apply_change(Keyspace keys, Slice body) noexcept nogil:
 
 
 cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
-    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
-    cdef int status = _merge_change(keys, change)
-    keys.lsm.cache.allow_misses(may_miss)
+    cdef int status = try_merge(keys, change)
+    return keys.errors.fail(status) if status < 0 and status != Status.ERR_MISSED else status
+
+
+cdef int try_merge(Keyspace keys, const Change* change) noexcept nogil:
+    cdef UndoableStep step = UndoableStep(UNDO_NOTHING, keys.lsm.cache.attempt.may_miss)
+    cdef size_t noted = keys.notes.taken.size
+    if step.may_miss and merge_may_read(keys, change):
+        step = undoable_begin(keys)
+    else:
+        keys.lsm.cache.allow_misses(False)
+    cdef int status = undoable_end(keys, step, _merge_change(keys, change))
+    if status >= 0:
+        return Status.OK
+    # What the unfinished merge has left for its later stages, or for the journal.
+    keys.notes.taken.size = noted
+    keys.notes.losers.size = keys.defeated.size = 0
+    keys.order.earliest_removed = False
     return status
 
 
+cdef bint merge_may_read(Keyspace keys, const Change* change) noexcept nogil:
+    if keys.head.collection_count or (keys.head.has_lifetimes and has_ends_apart(&keys.head)):
+        return True
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    while part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT or part.tag == PART_HEAD:
+            return True
+    return False
+
+
 cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
-    """state' = join(state, change), for the loaded key. A failure inside leaves the store failed."""
+    """state' = join(state, change), for the loaded key. An error leaves it half merged."""
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
     cdef Dot ttl_before = ttl_setter(&keys.head) if keys.head.ttl_count else keys.head.expiry_dot
@@ -152,9 +179,9 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int status
     buffer_init(&ends_apart)
     if keys.head.pack.kind and own_pack(keys) < 0:
-        return keys.errors.fail(Status.ERR_MEMORY)
+        return Status.ERR_MEMORY
     if keys.head.has_lifetimes and list_ends_apart(&keys.head, &ends_apart) < 0:
-        return keys.errors.fail(Status.ERR_MEMORY)
+        return Status.ERR_MEMORY
     keys.sizes.growth = keys.sizes.cleared = 0
     if deadline_before:
         tally_head(keys, -1)
@@ -179,11 +206,11 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if status >= 0 and keys.head.collection_count:
         status = update_hint(keys, change, sum_before, hinted_before)
     if status < 0:
-        return keys.errors.fail(status)
+        return status
     if change.dot.timestamp:
         row = head_row(&keys.head, change.dot.origin)
         if row == NULL:
-            return keys.errors.fail(Status.ERR_MEMORY)
+            return Status.ERR_MEMORY
         if row.context < change.dot.timestamp:
             row.context = change.dot.timestamp
     if kinds_alive(&keys.head) > 1:
@@ -191,7 +218,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         keys.conflicts_type += alive_before <= 1
         status = note_kinds(&keys.notes, keys, keys.clock.now_ms(), change, known)
         if status < 0:
-            return keys.errors.fail(status)
+            return status
     if keys.key.data[0] == SPACE_USER:
         keys.user_change_count += 1
         if keys.assumptions is not None and not change.flags & CHANGE_FULL_STATE:
@@ -211,7 +238,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         status = _store_head(keys, kind_before, deadline_before, place, item, created)
     if status >= 0 and keys.head.field_deadline != field_deadline_before and keys.key.data[0] == SPACE_USER:
         status = _move_expiry(keys, field_deadline_before, keys.head.field_deadline, head_deadline(&keys.head), 0)
-    return keys.errors.fail(status) if status < 0 else Status.OK
+    return status
 
 
 cdef void _count_expired(Keyspace keys, int64_t deadline_before) noexcept nogil:

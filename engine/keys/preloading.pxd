@@ -1,6 +1,6 @@
-"""Reads what the merge of a local update will need, while its command can still be restarted.
+"""Starts the reads that the merge of a change will need, so that they overlap.
 
-A merge cannot be undone half-way, so it waits for the device. Thread safety: needs the keyspace's lock.
+Thread safety: needs the keyspace's lock.
 """
 
 from everwrite.crdt.change cimport Change
@@ -12,7 +12,10 @@ cdef enum:
     PRELOAD_POLLS_MAX = 64
 
 
-# For a change of the loaded key, within an `Attempt`. OK, ERR_MISSED if the attempt has missed by now, or a read error.
+# For a change of the loaded key, within an `Attempt`. OK, ERR_MISSED or a read error.
 cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil
 # The same for the loaded key's collections of the kinds in `mask`, if a clear removes them element by element.
 cdef int preload_cleared(Keyspace keys, int mask) noexcept nogil
+# As `preload_merge`, by merging the change and taking it back. That also finds the reads of indexes and large clears,
+# but only the first one that misses. Not within an atomic group. The loaded key is void afterwards.
+cdef int rehearse_merge(Keyspace keys, const Change* change) noexcept nogil

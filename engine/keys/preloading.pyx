@@ -1,9 +1,13 @@
 """Reads ahead of a merge; see preloading.pxd."""
 
-from everwrite.crdt.change cimport PART_CLEAR, PART_ELEMENT, Change, Part, part_next
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.change cimport PART_CLEAR, PART_ELEMENT, PART_HEAD, Change, Part, part_next
 from everwrite.crdt.state cimport element_key, head_count, head_is_all_packed
+from everwrite.keys.atomic cimport atomic_begin, atomic_rollback
 from everwrite.keys.freeing cimport DEFERRED_ELEMENTS_MIN
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport try_merge
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, reader_of
@@ -27,8 +31,6 @@ cdef int preload_cleared(Keyspace keys, int mask) noexcept nogil:
 
 
 cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil:
-    if keys.lsm.cache.attempt.missed:
-        return Status.ERR_MISSED
     if keys.lsm.is_all_in_memtable() or keys.head.collection_count == 0 or head_is_all_packed(&keys.head):
         return Status.OK
     cdef Reader r = reader_of(change.parts)
@@ -42,7 +44,9 @@ cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil:
     while status >= 0 and reads < PRELOAD_READS_MAX and part_next(&r, &part) == 1:
         if part.tag == PART_CLEAR:
             status = preload_cleared(keys, part.kind)
-        elif part.tag == PART_ELEMENT and keys.lsm.cache.cold_attempts and part.kind != keys.head.pack.kind:
+        elif part.tag == PART_HEAD:
+            status = preload_cleared(keys, -1)
+        elif part.tag == PART_ELEMENT and part.kind != keys.head.pack.kind:
             status = element_key(&entry, keys.loaded_key(), part.kind, part.name)
             status = status or keys.lsm.get(buffer_slice(&entry), &pin, &stored)
             if status == Status.ERR_MISSED:
@@ -50,3 +54,24 @@ cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil:
     buffer_free(&entry)
     pin_release(&pin)
     return Status.ERR_MISSED if reads else min(status, 0)
+
+
+cdef int _merge_without_races(Keyspace keys, const Change* change) noexcept with gil:
+    assumptions, keys.assumptions = keys.assumptions, None
+    cdef int status = try_merge(keys, change)
+    keys.assumptions = assumptions
+    return status
+
+
+cdef int rehearse_merge(Keyspace keys, const Change* change) noexcept nogil:
+    # No rollback reaches these. The change has not passed the check of its clock yet, and may never be applied.
+    cdef uint64_t clock = keys.clock.last, bytes_put = keys.lsm.bytes_put
+    cdef int format_version = keys.lsm.format_version, status
+    cdef bint notes = keys.notes.wanted
+    if atomic_begin(keys) < 0:
+        return Status.OK
+    keys.notes.wanted = False
+    status = try_merge(keys, change) if keys.assumptions is None else _merge_without_races(keys, change)
+    keys.clock.last, keys.lsm.bytes_put, keys.lsm.format_version = clock, bytes_put, format_version
+    keys.notes.wanted = notes
+    return atomic_rollback(keys) or status

@@ -9,6 +9,7 @@ from everwrite.crdt.state cimport (
     head_decode, head_encode, head_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.atomic cimport UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport UNFILTERED, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next, walk_prepare, walk_use_map
@@ -235,9 +236,8 @@ cdef int _rank_ready(Keyspace keys, int kind) noexcept nogil:
         return 0
     if held.levels or held.count < RANKED_FROM or keys.errors.refused:
         return held.levels
-    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
-    status = _rank_make(keys, kind)
-    keys.lsm.cache.allow_misses(may_miss)
+    cdef UndoableStep step = undoable_begin(keys)
+    status = undoable_end(keys, step, _rank_make(keys, kind))
     if status < 0:
         return status
     held = head_find(&keys.head, kind)
@@ -256,9 +256,12 @@ cdef int _rank_make(Keyspace keys, int kind) noexcept nogil:
         if spans <= SPAN_MAX:
             break
     _level_close(keys, &at)
+    if status == Status.ERR_MISSED:
+        return status
     held = head_collection(&keys.head, kind)
     if status < 0 or held == NULL:
         # Entries that no head tells of must not stay.
+        keys.lsm.cache.allow_misses(False)
         if rank_drop(keys, kind) < 0:
             return keys.errors.fail(Status.ERR_MEMORY)
         return status if status < 0 else Status.ERR_MEMORY

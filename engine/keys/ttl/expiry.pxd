@@ -34,8 +34,10 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
 # As `op_reap`, with a bound that holds only for some keys: the `chosen` ones or, with None, the strings that this store
 # created with their TTL after the timestamp `created_after`. It goes on at the index entry `cursor`, which is empty at
 # first, and returns the number of entries that it passed.
+# With a `scan` it stops before a key that is not in memory, and the scan is then `unfinished`.
 cdef int op_reap_some(
-    Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor
+    Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor,
+    ReapScan scan,
 ) noexcept nogil
 # The expiry time of an entry of the expiry index, or 0 for any other entry; and its key.
 cdef int64_t indexed_expiry(Slice stored) noexcept nogil

@@ -317,7 +317,8 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
 
 
 cdef int op_reap_some(
-    Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor
+    Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor,
+    ReapScan scan,
 ) noexcept nogil:
     cdef LsmIterator* it
     cdef Slice stored
@@ -330,7 +331,12 @@ cdef int op_reap_some(
     it = expiry_iterator(keys)
     if it == NULL:
         return Status.ERR_MEMORY
-    status = keys.lsm.seek(it, buffer_slice(cursor))
+    cdef int ready = limit
+    if scan is not None:
+        if scan.polls < PRELOAD_POLLS_MAX and not keys.lsm.is_all_in_memtable():
+            ready = <int>_preload_due(keys, it, buffer_slice(cursor), before, limit, bound, chosen is not None)
+        scan.polls, scan.unfinished = 0 if ready else scan.polls + 1, ready < limit
+    status = keys.lsm.seek(it, buffer_slice(cursor)) if ready else 0
     while status > 0:
         stored = keys.lsm.key(it)
         deadline = indexed_expiry(stored)
@@ -339,7 +345,7 @@ cdef int op_reap_some(
             break
         cursor.size = 0
         status = put_bytes(cursor, stored.data, stored.size)
-        if status < 0 or passed >= limit:
+        if status < 0 or passed >= ready:
             break
         stored = keys.lsm.value(it)
         if chosen is not None and chosen.has(indexed_key(buffer_slice(cursor))):

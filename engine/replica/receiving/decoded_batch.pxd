@@ -16,6 +16,7 @@ cdef class DecodedBatch:
     cdef dict requires                  # of a record: its dependencies. The envelope keeps only the marker's span
     cdef Vector applied                 # of the store, at some earlier time; empty: unknown
     cdef bint is_independent            # it depends on no update beyond `applied`
+    cdef bint is_loaded                 # a `BatchLoad` has read the blocks for its merges
 
     # Raises ProtocolError, TooLargeError and FormatError.
     cdef int decode(self) except -1

@@ -84,6 +84,7 @@ cdef class BatchApplier:
         cdef Bounds span
         cdef int status
         cdef DecodedBatch decoded = self.decoded
+        self.decoded = None
         if self.keys.errors.closed:
             raise ClosedError(f"{self.keys.errors.path}: the store is closed")
         if decoded is None or decoded.data is not batch or decoded.envelope is None:

@@ -4,11 +4,14 @@ A store that joins in steps frees a deleted collection before a change writes to
 does a large one. Thread safety: these functions need the store's lock.
 """
 
+from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.receiving.large_join cimport LargeJoins
 from everwrite.util.coding cimport Slice
 
 
+# Whether a change stores an element into a cleared collection: 1, 0 or an error. It may load the key.
+cdef int stores_into_cleared(Keyspace keys, const Change* change) noexcept nogil
 # Free the small cleared collections into which a valid group stores elements. 1: a large one is left; 0; or an error.
 cdef int awaits_freeing(Keyspace keys, Slice group) noexcept nogil
 # The `Joining` that frees those collections. Its steps take the lock.

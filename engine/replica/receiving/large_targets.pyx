@@ -28,7 +28,7 @@ cdef enum:
     FREED_AT_ONCE = 2500    # entries, which take less time than the pause before a step
 
 
-cdef int _stores_into_cleared(Keyspace keys, const Change* change) noexcept nogil:
+cdef int stores_into_cleared(Keyspace keys, const Change* change) noexcept nogil:
     cdef Reader parts = reader_of(change.parts)
     cdef Part part
     cdef bint is_loaded = False
@@ -56,8 +56,8 @@ cdef int awaits_freeing(Keyspace keys, Slice group) noexcept nogil:
     cdef int status = 0
     while status == 0 and reader_left(&changes) and not keys.errors.refused:
         change_parse(get_slice(&changes), &change)
-        if (status := _stores_into_cleared(keys, &change)) > 0:
-            status = min(free_key(keys, change.key, FREED_AT_ONCE), 0) or _stores_into_cleared(keys, &change)
+        if (status := stores_into_cleared(keys, &change)) > 0:
+            status = min(free_key(keys, change.key, FREED_AT_ONCE), 0) or stores_into_cleared(keys, &change)
     return status
 
 
@@ -67,7 +67,7 @@ cdef object freeing_steps(Keyspace keys, Slice group):
     cleared = {}
     while reader_left(&changes):
         change_parse(get_slice(&changes), &change)
-        if keys.errors.check(_stores_into_cleared(keys, &change)):
+        if keys.errors.check(stores_into_cleared(keys, &change)):
             cleared[slice_bytes(change.key)] = None
     return Joining((partial(_free_first, keys, list(cleared)),))
 

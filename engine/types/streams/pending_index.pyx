@@ -6,6 +6,7 @@ from everwrite.crdt.state cimport (
     KIND_STREAM, MAX_KEY, SPACE_RANK, Element, collection_key, element_decode, element_free, element_init, element_key,
     head_collection, head_count,
 )
+from everwrite.keys.atomic cimport UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport RANKED_LARGE, put_ranked_head, rank_drop
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
@@ -211,10 +212,8 @@ cdef int _next_to_index(Keyspace keys, Walk* walk, PendingName* name, Slice* own
 
 
 cdef int pending_index_make(Keyspace keys) noexcept nogil:
-    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
-    cdef int status = _make_index(keys)
-    keys.lsm.cache.allow_misses(may_miss)
-    return status
+    cdef UndoableStep step = undoable_begin(keys)
+    return undoable_end(keys, step, _make_index(keys))
 
 
 cdef int _make_index(Keyspace keys) noexcept nogil:
@@ -232,8 +231,11 @@ cdef int _make_index(Keyspace keys) noexcept nogil:
         status = _note_owner(keys, &name, owner, 1)
         count += 1
     walk_free(&walk, keys.lsm)
+    if status == Status.ERR_MISSED:
+        return status
     if status < 0:
         # Entries that no head tells of must not stay.
+        keys.lsm.cache.allow_misses(False)
         return keys.errors.fail(status) if rank_drop(keys, KIND_STREAM) < 0 else status
     head_collection(&keys.head, KIND_STREAM).levels = 1
     keys.order.ranks_made += 1

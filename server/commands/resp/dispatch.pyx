@@ -235,7 +235,9 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     if call.memory != NULL and not _admit(store, command, call):
         return
     if call.prepare != NULL:
+        may_miss = store.keyspace.lsm.cache.allow_misses(call.restarts and command.restarts)
         call.prepare(call.observer, store, call, mark, False)
+        store.keyspace.lsm.cache.allow_misses(may_miss)
     if groups:
         status = atomic_begin(store.keyspace)
     if status == Status.OK:
@@ -271,7 +273,9 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
         if call.depth == 0:
             fault.refused = 0
     if call.observe != NULL:
+        may_miss = store.keyspace.lsm.cache.allow_misses(call.restarts and command.restarts)
         call.observe(call.observer, store, call, mark, store.keyspace.last_timestamp() != before)
+        store.keyspace.lsm.cache.allow_misses(may_miss)
 
 
 cdef void run_command(Store store, const Command* command, Call* call) noexcept nogil:
@@ -426,7 +430,7 @@ cdef int _describe(Command* command, row, set flags) except -1:
         command.family = Family.FAMILY_READ if row.keyed or "readonly" in row.flags else Family.FAMILY_CONNECTION
     # Other handlers have effects that no undo reaches. The commands that they enclose may restart them all the same.
     command.restarts = command.family in (Family.FAMILY_READ, Family.FAMILY_WRITE) and not (
-        command.routed or command.encloses or (row.name.startswith("ew.") and callable(row.run))
+        command.encloses or {"@scripting", "@transaction"} & {*row.categories} or "everywhere" in row.flags
     )
     for spec in row.keys:
         native = &command.specs[command.spec_count]

@@ -13,6 +13,7 @@ cdef class Receiver:
     cdef readonly FailureDetector failure
     cdef readonly uint64_t applied_sequence, acked_sequence, batches, changes, pulls, resyncs, relays, relays_missed
     cdef readonly double settle_at
+    cdef object _loading, _loaded       # the batch that has waited for disk reads, and its `DecodedBatch`
     cdef public bint complete, relayed
     cdef public bint throttled          # batches are not acknowledged, so the sender stops at its window
     cdef public bint paused             # likewise, while another resync has its turn

@@ -11,6 +11,8 @@ from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.batch cimport BATCH_CLAIM_RECORD, BATCH_SELECTED, BATCH_STATES
+from everwrite.replica.receiving.batch_prefetch cimport BatchLoad
+from everwrite.replica.receiving.decoded_batch cimport DecodedBatch
 from everwrite.replica.store cimport Store
 from everwrite.server.replication.protocol.failure_detector cimport FailureDetector
 from everwrite.server.replication.protocol.session cimport Session
@@ -36,6 +38,7 @@ PULLS_MAX = 64
 BACKLOG_STATE_BYTES = 8 << 20
 # From the start of one step of a large join, or of a resync's end, to the next: they take a few milliseconds.
 SETTLE_INTERVAL = 0.005
+DISK_POLL_SECONDS = 0.0003
 # Why a store doesn't take a batch that is well-formed. Of a relayed one that is no fault of who has passed it on.
 REFUSALS = (GapError, ClockDriftError, ReadOnlyError, TooLargeError)
 
@@ -78,6 +81,28 @@ cdef _wait_for_disk(Receiver link):
     if not 0 < store.log.guard.replicated_until <= store.log.wal.end or not store.disk.delay(True):
         return None
     return Joining((lambda: store.disk.delay(True) > 0,))
+
+
+cdef _wait_for_blocks(Receiver link, batch, bytes data):
+    """If the merges of a batch need blocks that the device is now reading, the `Joining` that waits; else None."""
+    if not isinstance(link._store, Store) or _has_states(data):
+        return None
+    cdef Store store = link._store
+    cdef DecodedBatch decoded = store.receiver.decoded
+    cdef BatchLoad load
+    if link._loading is batch:
+        store.receiver.decoded, link._loaded = link._loaded, None
+        return None
+    if store.errors.closed or store.keyspace.lsm.is_all_in_memtable():
+        return None
+    if decoded is None or decoded.data is not data or decoded.envelope is None:
+        decoded = DecodedBatch(data)
+        decoded.decode()
+    if decoded.is_loaded or not (load := BatchLoad(store.keyspace, decoded)).step():
+        store.receiver.decoded = decoded
+        return None
+    link._loading, link._loaded, store.receiver.met_disk = batch, decoded, True
+    return Joining((load.step,), DISK_POLL_SECONDS)
 
 
 cdef _unless_damaged(Receiver link, read, tuple arguments):
@@ -274,7 +299,8 @@ cdef class Receiver:
         else:
             more = _unless_damaged(self, self._store.settle, (self._paused.data,))
         if more is not False:
-            self.settle_at = now + (SETTLE_INTERVAL if more else REPAIR_RETRY_SECONDS)
+            interval = (self._joining and self._joining.interval) or SETTLE_INTERVAL
+            self.settle_at = now + (interval if more else REPAIR_RETRY_SECONDS)
             return []
         self.settle_at = INFINITY
         if self._joining is None:
@@ -405,7 +431,7 @@ cdef class Receiver:
         try:
             if data and self._horizon is not None and self._horizon.ahead:
                 data = self._horizon.screen(data)
-            if data and (turn := _wait_for_disk(self)) is not None:
+            if data and (turn := _wait_for_disk(self) or _wait_for_blocks(self, batch, data)) is not None:
                 self._need = turn
             elif data and self.apply_states is not None and _has_states(data):
                 self._need = self.apply_states(self, data)
@@ -516,7 +542,7 @@ cdef class Receiver:
 
     cdef _count(self, batch):
         cdef uint64_t changes = batch.changes, last_timestamp = batch.last_timestamp
-        self._paused = None
+        self._paused = self._loading = None
         if type(batch) is Batch:
             self.applied_sequence = batch.sequence
             self.batches += 1

@@ -5,9 +5,8 @@ cimport cython
 import queue
 import threading
 
-from everwrite.crdt.batch cimport BATCH_CHANGES, BATCH_SELECTED
 from everwrite.crdt.clock cimport vector_merge
-from everwrite.replica.receiving.batch_prefetch cimport load_groups
+from everwrite.replica.receiving.batch_prefetch cimport BatchLoad
 from everwrite.replica.receiving.decoded_batch cimport DecodedBatch
 from everwrite.replica.store cimport Store
 from everwrite.server.replication.replicator.syncer cimport eventfd_write
@@ -19,10 +18,10 @@ cdef enum:
 
 
 cdef bint _load_blocks(Store store, DecodedBatch batch) noexcept:
-    if batch.envelope is None or batch.envelope.kind not in (BATCH_CHANGES, BATCH_SELECTED):
-        return False
+    cdef BatchLoad load = BatchLoad(store.keyspace, batch)
     with nogil:
-        return load_groups(store.keyspace, batch.envelope.content)
+        load.wait()
+    return load.has_read
 
 
 @cython.final

@@ -4,6 +4,9 @@ A command runs against memory. If it misses a block, it is undone while the kern
 The kernel reports no completion, so the command is dispatched again at growing intervals. Its state is PENDING_DISK,
 and none of its attempts has had an effect. It cannot starve: beyond the limits below it waits for its reads.
 
+A blocked client that was woken must get its element before any later command. While it is parked it therefore *claims*
+its keys, and other commands on them are parked behind it.
+
 A command that meets a damaged table waits in the same way, until the node has repaired it or another node leads.
 So does one that adds data to a nearly full disk, until it is its turn or compaction has made room for it.
 """
@@ -30,6 +33,11 @@ cdef inline bint may_restart(const Connection* c) noexcept nogil:
     return c.disk.since_ns == 0 or (
         c.disk.undone_reads < UNDONE_READS_MAX and monotonic_ns() - c.disk.since_ns < DISK_WAIT_NS_MAX
     )
+
+
+cdef inline bint is_woken(const Connection* c, const Command* command) noexcept nogil:
+    """Whether it is the attempt of a blocked client whose key has changed."""
+    return c.blocking.ticket and command.may_block
 
 
 cdef inline void note_undone(Connection* c, uint64_t reads) noexcept nogil:
@@ -61,12 +69,20 @@ cdef struct ParkedCommand:
     int64_t due_ns                      # monotonic
 
 
+cdef struct KeyClaim:
+    uint64_t client_id
+    uint64_t keys                       # a Bloom filter with one bit for each
+    int64_t since_ns                    # when its client began to wait for the disk
+    int64_t due_ns                      # of its client's next attempt
+
+
 @cython.final
 cdef class DiskWaits:
     cdef Store store
     cdef Connections connections
     cdef Readahead readahead
     cdef Buffer parked                  # of ParkedCommand, by the start of their waits
+    cdef Buffer claims                  # of KeyClaim
     cdef int64_t due_ns                 # the earliest of them; 0: there are none
     cdef int64_t turn_ns                # before it, no paced write runs
     cdef uint64_t commands_parked
@@ -75,6 +91,8 @@ cdef class DiskWaits:
     # Park a connection whose parsed command has missed, in an attempt that began at the monotonic time `began_ns`.
     # `following`: the input behind it. Needs the store's lock.
     cdef void park_missed(self, Connection* c, const Command* command, Slice following, int64_t began_ns) noexcept nogil
+    # Park it if an earlier client claims a key of its parsed command, and return whether. Its own claim ends.
+    cdef bint park_behind_claim(self, Connection* c, const Command* command) noexcept nogil
     # Park it if its command `is_paced` and has to wait. Returns whether it has.
     cdef bint park_paced(self, Connection* c) noexcept nogil
     # The same for one that has failed with `error` and no effect, because of `reported_damage` or a postponed write.

@@ -1,12 +1,13 @@
 """Connections that wait for the disk; see disk_waits.pxd."""
 
 cimport cython
-from libc.stdint cimport int64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 from libc.string cimport memcmp
 
+from everwrite.keys.changes.change_cursor cimport user_key_hash
 from everwrite.keys.growth_guard cimport growth_was_refused
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.dispatch cimport Command
+from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.replies cimport reported_damage
 from everwrite.server.requests.connections.connection cimport PENDING_DISK, PENDING_NONE, Connection, monotonic_ns
 from everwrite.server.requests.connections.connections cimport Connections
@@ -20,6 +21,8 @@ cdef enum DiskWaitTuning:
     DISK_POLL_DIVISOR = 4               # a poll comes at most this part of the wait too late
     # Shared by the parked commands. Starting a read blocks once the device's queue is full.
     DISK_READS_MAX = 64
+    # A claim outlasts the time of its next attempt by so much. Then its client has left, or went to another node.
+    CLAIM_GRACE_NS = 250_000_000
     DAMAGE_POLL_NS_MAX = 50_000_000
     DAMAGE_WAIT_MS_MAX = 30_000         # for a client that has set no timeout
     # A write that is postponed is large, so repeating it costs much.
@@ -41,6 +44,21 @@ cdef bint _park_until(DiskWaits waits, Connection* c, int64_t due_ns) noexcept n
     pending_enter(c, PENDING_DISK)
     waits.due_ns = min(waits.due_ns, due_ns) if waits.due_ns else due_ns
     return True
+
+
+cdef uint64_t _filter_of_keys(const Connection* c, const Command* command) noexcept nogil:
+    """A command that may use keys that it does not name has all bits."""
+    cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
+    cdef uint64_t keys = UINT64_MAX if command.routed else 0
+    while keys != UINT64_MAX and keys_next(&walk):
+        keys |= <uint64_t>1 << (user_key_hash(walk.key) & 63)
+    return keys
+
+
+cdef bint _claim_keys(DiskWaits waits, const Connection* c, const Command* command, int64_t due_ns) noexcept nogil:
+    """False: out of memory."""
+    cdef KeyClaim claim = KeyClaim(c.id, _filter_of_keys(c, command), c.disk.since_ns, due_ns)
+    return put_bytes(&waits.claims, &claim, sizeof(claim)) == 0
 
 
 cdef bint _is_being_repaired(DiskWaits waits) noexcept with gil:
@@ -93,9 +111,11 @@ cdef class DiskWaits:
         self.connections = connections
         self.readahead = Readahead(store)
         buffer_init(&self.parked)
+        buffer_init(&self.claims)
 
     def __dealloc__(self):
         buffer_free(&self.parked)
+        buffer_free(&self.claims)
 
     cdef void park_missed(
         self, Connection* c, const Command* command, Slice following, int64_t began_ns
@@ -111,8 +131,31 @@ cdef class DiskWaits:
                 self.readahead.start_pipeline(following.data, following.size)
         interval = max((now - c.disk.since_ns) // DISK_POLL_DIVISOR, <int64_t>others * DISK_POLL_NS_EACH)
         # A long attempt leaves other clients at least as much time as it has taken.
-        if not _park_until(self, c, now + max(interval, now - began_ns, <int64_t>DISK_POLL_NS_MIN)):
+        cdef int64_t due_ns = now + max(interval, now - began_ns, <int64_t>DISK_POLL_NS_MIN)
+        if not _park_until(self, c, due_ns) or (is_woken(c, command) and not _claim_keys(self, c, command, due_ns)):
             self.connections.drop(c)
+
+    cdef bint park_behind_claim(self, Connection* c, const Command* command) noexcept nogil:
+        cdef KeyClaim* claims = <KeyClaim*>self.claims.data
+        cdef uint64_t keys = _filter_of_keys(c, command)
+        cdef int64_t now = monotonic_ns(), due_ns = 0
+        cdef size_t i, kept = 0
+        cdef int64_t since_ns = c.disk.since_ns if c.disk.since_ns and is_woken(c, command) else now
+        for i in range(self.claims.size // sizeof(KeyClaim)):
+            if claims[i].client_id == c.id or claims[i].due_ns + CLAIM_GRACE_NS < now:
+                continue
+            if claims[i].since_ns < since_ns and claims[i].keys & keys:
+                due_ns = max(due_ns, claims[i].due_ns, now + DISK_POLL_NS_MIN)
+            claims[kept] = claims[i]
+            kept += 1
+        self.claims.size = kept * sizeof(KeyClaim)
+        # Like any parked command, it waits only so long.
+        if due_ns == 0 or not may_restart(c):
+            return False
+        c.disk.since_ns = c.disk.since_ns or now
+        if is_woken(c, command):
+            _claim_keys(self, c, command, due_ns)
+        return _park_until(self, c, due_ns)
 
     cdef bint park_paced(self, Connection* c) noexcept nogil:
         cdef int64_t now = monotonic_ns()

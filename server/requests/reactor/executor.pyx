@@ -43,7 +43,9 @@ from everwrite.server.requests.reactor.admission cimport (
     may_write,
 )
 from everwrite.server.requests.reactor.command_stats cimport CommandStats
-from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, end_disk_wait, is_paced, may_restart, note_undone
+from everwrite.server.requests.reactor.disk_waits cimport (
+    DiskWaits, end_disk_wait, is_paced, is_woken, may_restart, note_undone,
+)
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.evictions cimport Evictions
 from everwrite.server.requests.reactor.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
@@ -84,18 +86,15 @@ cdef bint _chains(Admission admission, Connection* c, size_t size) noexcept nogi
     return size <= CHAINED_BYTES_MAX and admission.authorizes(c, command, &c.parser)
 
 
-cdef inline bint _is_woken(const Connection* c, const Command* command) noexcept nogil:
-    """Such a client is never parked, because it must get its element before any other command runs."""
-    return c.blocking.ticket and command.may_block
-
-
 cdef inline uint64_t _block_reads(Store store) noexcept nogil:
     return store.keyspace.lsm.cache.hits + store.keyspace.lsm.cache.misses
 
 
 cdef inline bint _waits_for_turn(Executor executor, Connection* c, const Command* command) noexcept nogil:
-    """Park the connection if its parsed command has to wait for its turn to add data."""
-    if command == NULL or not command.keyed or _is_woken(c, command):
+    """Park the connection if its parsed command has to wait behind a woken client, or for its turn to add data."""
+    if command != NULL and executor.disk_waits.claims.size and executor.disk_waits.park_behind_claim(c, command):
+        return True
+    if command == NULL or not command.keyed or is_woken(c, command):
         return False
     executor.round.lock()
     return is_paced(executor.store, command) and executor.disk_waits.park_paced(c)
@@ -571,7 +570,7 @@ cdef class Executor:
             return
         self.took_long = command.long_
         if (self.script_scope.stale and self.script_scope.fetch(c, level)) or (
-            not _is_woken(c, command) and _waits_for_repair(self, c, first, before)
+            not is_woken(c, command) and _waits_for_repair(self, c, first, before)
         ):
             self.stats.retract(c, start)
             return
@@ -622,11 +621,11 @@ cdef class Executor:
             # A pause of the process must not carry the command past the end of the lease.
             self.store.clock.manual_ms = self.leaders.wall_ms
             self.store.clock.ordering = True
-        call.restarts = may_restart(c) and not _is_woken(c, command)
+        call.restarts = may_restart(c)
         call.repeated = c.disk.undone_reads != 0
         self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
-        # Sessions, notifications and enclosing commands read their keys where they cannot miss.
-        if call.restarts and (c.session.causal or call.prepare != NULL or not command.restarts):
+        # Sessions and enclosing commands read their keys where they cannot miss.
+        if call.restarts and (c.session.causal or not command.restarts):
             ready = self.disk_waits.readahead.has_keys(command, call.args, call.count)
         if ready and c.session.causal and is_data_command(command, &c.parser):
             ready = session_begin(self.store, self.levels, c, command, &self.frame.seen)

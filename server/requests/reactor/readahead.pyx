@@ -45,7 +45,7 @@ cdef class Readahead:
         head_free(&self.head)
 
     cdef bint has_keys(self, const Command* command, const Slice* args, size_t count) noexcept nogil:
-        if self.lsm.cache.cold_attempts == 0:
+        if self.lsm.is_all_in_memtable():
             return True
         cdef KeyWalk walk = keys_begin(command, args, count)
         cdef Slice stored

@@ -70,6 +70,7 @@ cdef class WaitQueue:
     cdef uint64_t turn_tag              # of the attempts that end its turn
     cdef WaitLink ring
     cdef bint in_turn
+    cdef int polls                      # times in a row that its key was not in memory
 
 
 @cython.final

@@ -10,6 +10,7 @@ from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM
 from everwrite.keys.atomic cimport atomic_begin, atomic_rollback
 from everwrite.keys.changes.change_cursor cimport ChangeCursor, user_key_hash
+from everwrite.keys.preloading cimport PRELOAD_POLLS_MAX
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, run_command,
@@ -62,6 +63,8 @@ cdef enum Trial:
     TRIAL_PROCEEDS
     TRIAL_WRONG_TYPE            # a reader outlasts a value of another type
 
+# The step by which the intervals grow at which a queue asks for a key that is being read from the disk.
+KEY_POLL_NS = 200_000
 # How long a turn lasts without an attempt: the waiter that was woken has probably left.
 TURN_NS = 250_000_000
 # The same for a key whose home is another region, where the attempts go.
@@ -551,8 +554,13 @@ cdef class Blocking:
             return 0
         with nogil:
             self.store.lock()
+            self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
+            self.store.keyspace.lsm.cache.allow_misses(queue.polls < PRELOAD_POLLS_MAX)
             kind = self.store.keyspace.begin(key)
+            queue.polls = queue.polls + 1 if self.store.keyspace.lsm.cache.end_attempt() else 0
             self.store.unlock()
+        if queue.polls:
+            return self._serve_after(queue, queue.polls * KEY_POLL_NS)
         if queue.kind and kind != queue.kind:
             return 0
         link = queue.ring.next
@@ -592,8 +600,12 @@ cdef class Blocking:
             self.store.lock()
             if not writes or atomic_begin(self.store.keyspace) >= 0:
                 call.blocks = False
+                call.restarts = True
+                self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
                 run_command(self.store, waiter.command, &call)
-                if call.blocks:
+                if self.store.keyspace.lsm.cache.end_attempt():
+                    trial = TRIAL_PROCEEDS      # its own attempt waits for the disk, and may block again
+                elif call.blocks:
                     trial = TRIAL_BLOCKS
                 elif not writes and _begins_with(&output, b"-WRONGTYPE", 10):
                     trial = TRIAL_WRONG_TYPE

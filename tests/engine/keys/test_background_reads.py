@@ -7,10 +7,14 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.bindings import access
+from everwrite.bindings.expired_keys import count_expired, reap_chosen, reap_created
 from everwrite.bindings.freeing_steps import FreeingSteps
+from everwrite.crdt.key_filter import ALL_KEYS
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.keys.ttl.expiry import ReapScan
 from everwrite.replica.repair.digest_rebuild import rebuild
+from tests.support.cold_disk import ColdDisk
 
 START_MS = 1_800_000_000_000
 
@@ -84,3 +88,25 @@ def test_a_step_reads_only_the_collections_that_it_removes(store, disk):
     disk.turn_cold(store, 0)
     assert store.reap_expired(50, scan=ReapScan()) == 101
     assert 0 < disk.reads < 40, "a collection has about 6 blocks"
+
+
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_expiry_beside_an_absent_node_does_not_wait_for_the_device(tmp_path, is_chosen):
+    disk = ColdDisk()
+    options = {"background": False, "mapped_reads": False, "block_cache_bytes": 0, "now_ms": START_MS}
+    with Database(tmp_path, "os", files=disk.files, **options) as store:
+        for number in range(60):
+            store.put(b"k%d" % number, Random(number).randbytes(2000), ttl=1)
+        store.compact()
+        store.set_time(START_MS + 2000)
+        disk.evict()
+        scan, cursor, bound = ReapScan(), b"", ExpiryBound(START_MS + 2000, None)
+        assert any(not count_expired(store, 50, scan)[2] for _ in range(200))
+        assert count_expired(store)[0][0] == 60
+        disk.evict()
+        for _ in range(30):
+            if is_chosen:
+                _, cursor = reap_chosen(store, 50, bound, ALL_KEYS, cursor, scan)
+            else:
+                _, cursor = reap_created(store, 50, bound, 0, cursor, scan)
+        assert (disk.stalls, scan.unfinished, count_expired(store)[0][0]) == ([], False, 0)

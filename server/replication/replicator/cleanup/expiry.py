@@ -60,6 +60,7 @@ class Expiry:
         self._unseen: Unseen | None = None
         self._unseen_cursor = b""
         self._scan = ReapScan()
+        self._unseen_scan, self._restricted_scan, self._count_scan = ReapScan(), ReapScan(), ReapScan()
         self._restricted: dict[bytes, tuple[KeyFilter, ExpiryBound, bytes]] = {}  # with cursors, by encoded filter
         self._interval = interval
         self._next_at = self._rewind_at = -math.inf
@@ -109,24 +110,28 @@ class Expiry:
             removed += self._reap_unseen(database, self._unseen, limit, until_ms)
         removed += self._reap_restricted(database, limit, until_ms)
         # Ahead of DBSIZE, which counts only a few keys itself.
-        uncounted = self._delay_ms >= _OVERDUE_MS and count_expired(database, limit)[2]
+        uncounted = self._delay_ms >= _OVERDUE_MS and count_expired(database, limit, self._count_scan)[2]
         folded = fold_idle_bitmaps(database) > 0
         self.uncommitted |= folded
         return repairs + removed + limit * (scanning or uncounted or folded)
 
     def _reap_unseen(self, database: Database, unseen: Unseen, limit: int, until_ms: float) -> int:
         bound = unseen.bound._replace(before_ms=int(min(unseen.bound.before_ms, until_ms)))
-        done, self._unseen_cursor = reap_created(database, limit, bound, unseen.created_after, self._unseen_cursor)
+        scan, cursor = self._unseen_scan, self._unseen_cursor
+        done, self._unseen_cursor = reap_created(database, limit, bound, unseen.created_after, cursor, scan)
         self.uncommitted |= done > 0
-        return done
+        return limit if scan.unfinished else done
 
     def _reap_restricted(self, database: Database, limit: int, until_ms: float) -> int:
         total = 0
         for name, (keys, bound, cursor) in self._restricted.items():
             if total < limit:
                 capped = bound._replace(before_ms=int(min(bound.before_ms, until_ms)))
-                done, following = reap_chosen(database, limit, capped, keys, cursor)
+                done, following = reap_chosen(database, limit, capped, keys, cursor, self._restricted_scan)
                 self._restricted[name], total = (keys, bound, following), total + done
+                if self._restricted_scan.unfinished:
+                    self.uncommitted |= total > 0
+                    return limit
         self.uncommitted |= total > 0
         return total
 

@@ -8,11 +8,14 @@ from types import SimpleNamespace
 import pytest
 
 from everwrite.api.database import Database
+from everwrite.bindings.access import keep_system_resident
 from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.server.commands.handlers.internal.loading import commands_for
 from tests.combination.clients import SCRIPT, words_of
 from tests.combination.tables.commands import CASES
 from tests.support import eventually
+from tests.support.cold_disk import ColdDisk
 from tests.support.sampling import seeds, sized
 from tests.support.serving import Serving, request
 
@@ -41,18 +44,20 @@ KEYS = [f"{kind}:{number}" for kind in COMMANDS for number in range(2)]
 
 
 class Node:
-    """With a `miss_rate` it caches no block, and that share of its reads needs the device."""
+    """With a `miss_rate` it caches no block, and that share of its reads needs the device. Nor with a `disk`."""
 
-    def __init__(self, stack, path, miss_rate=0.0, pack_bytes=None):
+    def __init__(self, stack, path, miss_rate=0.0, pack_bytes=None, disk=None, events="EAnm"):
         self.miss_rate, self.misses_left, self.rng, self.events = miss_rate, 0, Random(0), []
-        options = {"block_cache_bytes": 0 if miss_rate else 1 << 24, "mapped_reads": False, "pack_bytes": pack_bytes}
-        files = FaultyFiles(self._decide, durable=False)
+        cache_bytes = 0 if miss_rate or disk else 1 << 24
+        options = {"block_cache_bytes": cache_bytes, "mapped_reads": False, "pack_bytes": pack_bytes}
+        files = disk.files if disk else FaultyFiles(self._decide, durable=False)
         self.store = stack.enter_context(Database(path, "os", files=files, background=False, store_id=1, **options))
+        keep_system_resident(self.store)
         self.store.set_time(1_800_000_000_000)
         self.host = Serving(self.store)
         stack.callback(self.host.frontend.close_all)
         self.peer, self.subscriber = (stack.enter_context(self.host.connect()) for _ in range(2))
-        assert self.run([["config", "set", "notify-keyspace-events", "EAnm"]]) == [b"+OK\r\n"]
+        assert self.run([["config", "set", "notify-keyspace-events", events]]) == [b"+OK\r\n"]
         self.subscriber.send(request("psubscribe", "*"))
         eventually(lambda: self.host.frontend.tick() >= 0 and self.subscriber.arrived())
 
@@ -131,6 +136,16 @@ def test_random_commands_take_effect_once(tmp_path, seed):
         assert cold.host.frontend.statistics()["disk_waits"] > 20
 
 
+def commands_of_cases(step):
+    """The command with this number of each case that has a predictable effect, and whether its reply is predictable."""
+    for number, case in enumerate(CASES):
+        if step < len(case.commands) and "EW.CAS" not in case.names and "SPOP" not in case.names:
+            keys = [b"a%d" % number, b"b%d" % number]
+            words = words_of(case.commands[step], LANE, keys)
+            words = ["EVAL", SCRIPT, len(keys), *keys, *words] if "&" in words else words
+            yield words, not case.commands[step].startswith("~")
+
+
 @pytest.mark.slow
 def test_every_write_command_takes_effect_once(tmp_path):
     with ExitStack() as stack:
@@ -138,13 +153,144 @@ def test_every_write_command_takes_effect_once(tmp_path):
         for step in range(max(len(case.commands) for case in CASES)):
             for node in model, cold:
                 node.store.compact(keep_log=True)
-            for number, case in enumerate(CASES):
-                if step >= len(case.commands) or "EW.CAS" in case.names or "SPOP" in case.names:
-                    continue
-                keys = [b"a%d" % number, b"b%d" % number]
-                words = words_of(case.commands[step], LANE, keys)
-                words = ["EVAL", SCRIPT, len(keys), *keys, *words] if "&" in words else words
+            for words, is_predictable in commands_of_cases(step):
                 replies = cold.run([words]), model.run([words])
-                assert replies[0] == replies[1] or case.commands[step].startswith("~"), case
+                assert replies[0] == replies[1] or not is_predictable, words
         assert cold.outcome() == model.outcome()
         assert cold.host.frontend.statistics()["disk_waits"] > 20
+
+
+class Twins:
+    """A node that begins each request with nothing in memory, beside one that has everything."""
+
+    def __init__(self, stack, path, pack_bytes=0):
+        self.disk = ColdDisk()
+        events = "Eg$lshztdnm"  # not `expired`, whose keys are still read on the event loop
+        self.model = Node(stack, path / "a", 0, pack_bytes, None, events)
+        self.cold = Node(stack, path / "b", 0, pack_bytes, self.disk, events)
+        self.stalled = []
+
+    def compact(self):
+        for node in self.model, self.cold:
+            node.store.compact(keep_log=True)
+
+    def run(self, *commands, compare=True):
+        self.disk.evict()
+        replies = self.cold.run(commands)
+        self.disk.warm_up()
+        assert self.model.run(commands) == replies or not compare, commands
+        if self.disk.stalls:
+            self.stalled.append([[str(word)[:12] for word in words[:40]] for words in commands])
+            self.disk.stalls.clear()
+        return replies
+
+    def check(self):
+        assert not self.stalled, "\n".join(map(str, self.stalled))
+        assert self.cold.host.frontend.statistics()["disk_stalls"] == 0
+        assert self.disk.misses > 0
+        assert self.cold.outcome() == self.model.outcome()
+
+
+@pytest.mark.slow
+def test_no_write_command_waits_for_the_device(tmp_path):
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path)
+        for step in range(max(len(case.commands) for case in CASES)):
+            twins.compact()
+            for words, is_predictable in commands_of_cases(step):
+                twins.run(words, compare=is_predictable)
+        twins.check()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(40, 2))
+def test_no_random_command_waits_for_the_device(tmp_path, seed):
+    rng = Random(seed)
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path, None if seed % 2 else 0)
+        for step in range(sized(150, 600)):
+            now_ms = twins.model.store.now_ms() + 2
+            for node in twins.model, twins.cold:
+                node.store.set_time(now_ms)
+            twins.run(*wrapped(rng, [draw_command(rng, 10 * step + number) for number in range(1, 5)]))
+            if rng.random() < 0.3:
+                twins.compact()
+        twins.check()
+
+
+def expanded(text):
+    """A "*" repeats the words behind it 1,200 times, with a counter in place of "#"."""
+    fixed, _, repeated = text.partition(" * ")
+    return fixed.split() + [word.replace("#", str(n)) for n in range(1, 1201) for word in repeated.split()]
+
+
+# A "/" is a space within a word.
+PENDING = "eval for/i=1,600/do/redis.call('xadd','k',i,'f',i)/end 0; xgroup create k g 0"
+PENDING += "; xreadgroup group g c streams k >"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "zadd k * # m#; zrank k m600; zadd k 600.5 new; zadd k * 7 n#; zrem k * m#; zcount k 3 9; del k",
+        "zadd k * # m#; zrange k 500 510; zremrangebyrank k 20 1190; zrange k 0 -1",
+        "rpush k * v#; lindex k 600; linsert k before v600 new; lset k 700 new; ltrim k 300 900; lrange k 200 210",
+        PENDING + "; xpending k g - + 5 c; xpending k g; xautoclaim k g d 0 0; xack k g 5-0; xgroup destroy k g",
+        "hset k * f# v#; del k; hset k f new; hgetall k",
+        "hset k * f# v#; hexpire k 900 fields 1200 * f#; hpersist k fields 1 f1; del k; hset k f new; hgetall k",
+        "zadd k * # m#; zrank k m600; del k; zincrby k 1 m5; zrange k 0 -1",
+        "sadd k * m#; copy k other; rename other k; set k text",
+        "mset * k# v; keys k1*; dbsize; swapdb 0 1; swapdb 0 1; flushdb; mset * k# v; flushall; dbsize",
+        "mset * k# #; rpush list * #; sort list by k* get k* limit 0 5; sort list store sorted",
+        "zadd k * # m#; ew.written k; memory usage k; object encoding k; watch k; ew.type k",
+    ],
+    ids=lambda commands: "-".join(dict.fromkeys(command.split()[0] for command in commands.split(";"))),
+)
+def test_no_command_on_a_large_key_waits_for_the_device(tmp_path, monkeypatch, commands):
+    monkeypatch.setattr(Serving, "home_table", SimpleNamespace(home_of_all=lambda _keys: None))
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path)
+        for node in twins.model, twins.cold:
+            node.store.defer_freeing()
+        for command in commands.split(";"):
+            (reply,) = twins.run([word.replace("/", " ") for word in expanded(command)])
+            assert not reply.startswith(b"-")
+            twins.compact()
+        twins.check()
+
+
+def test_a_restore_does_not_wait_for_the_device(tmp_path):
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path)
+        twins.run(["hset", "source", "a", 1, "b", 2], ["zadd", "target", 1, "old"])
+        for _ in range(2):
+            twins.compact()
+            assert twins.run(*commands_for(twins.model.store, b"source", b"target")) == [b"+OK\r\n"]
+        twins.check()
+
+
+@pytest.mark.parametrize(
+    ("wait", "wake", "rival"),
+    [
+        ("blmove source target left left 0", "rpush source item", "lpop source"),
+        ("bzpopmin set 0", "zadd set 1 item", "zpopmin set"),
+        ("xreadgroup group g c block 0 streams stream >", "xadd stream 2 f item", "xtrim stream maxlen 0"),
+    ],
+)
+def test_a_woken_client_waits_for_the_disk_and_keeps_its_turn(tmp_path, wait, wake, rival):
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path)
+        node, disk = twins.cold, twins.disk
+        node.run([text.split() for text in ("rpush target old", "xadd stream 1 f old", "xgroup create stream g $")])
+        node.run([text.split() for text in ("zadd set 1 old", "zrem set old", "zadd z 1 old")])
+        node.store.compact()
+        blocked = stack.enter_context(node.host.connect())
+        blocked.send(request(*wait.split()))
+        eventually(lambda: node.host.frontend.tick() >= 0 and node.host.frontend.statistics()["blocked_clients"])
+        disk.evict()
+        node.run([wake.split(), rival.split()])
+        replies = []
+        eventually(lambda: node.host.frontend.tick() >= 0 and (replies.extend(blocked.arrived()) or replies))
+        assert b"item" in replies[0]
+        assert (disk.stalls, node.host.frontend.statistics()["disk_stalls"]) == ([], 0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import random
 import socket
@@ -11,7 +10,7 @@ import struct
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,8 +20,11 @@ import trio
 import trustme
 
 from everwrite import Database
+from everwrite.bindings.access import keep_system_resident
 from everwrite.errors import StorageError
 from everwrite.fs.faulty_files import FaultyFiles
+from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.common.settings import certs
 from everwrite.server.replication.protocol.effects import Delivered, SendFrame
@@ -35,9 +37,12 @@ from everwrite.server.replication.protocol.wire.messages import Pull
 from everwrite.server.replication.protocol.wire.send_window import WINDOW_BYTES_FIRST
 from everwrite.server.replication.replicator.network.transport import HANDSHAKES_MAX, Transport
 from everwrite.server.replication.replicator.replication import Replicator
+from tests.server.requests.reactor.test_restarts import draw_command
 from tests.support import eventually_async, free_port
+from tests.support.cold_disk import ColdDisk
 from tests.support.doubles.fake_store import FakeStore
-from tests.support.mappings import require_nonblocking_reads
+from tests.support.sampling import seeds
+from tests.support.serving import Serving, request
 
 SETTINGS = ReplicationSettings(
     heartbeat_interval=0.2, dead_after=2.0, backoff_min=0.02, backoff_max=0.2, dial_timeout=2.0, report_interval=0.2
@@ -217,44 +222,90 @@ def test_a_batch_that_is_with_the_decoder_outlives_its_connection(authority, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_map", [False, True])
-def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(
-    authority: Path, tmp_path: Path, in_map: bool
-) -> None:
-    require_nonblocking_reads(tmp_path)
-    blocking_reads = polls = 0
+@pytest.mark.parametrize("is_backlog", [False, True])
+def test_batches_wait_for_their_blocks_off_the_loop(authority: Path, tmp_path: Path, is_backlog: bool) -> None:
+    def execute(store: Database, text: str) -> None:
+        """A "*" repeats the words behind it 1,200 times, with a counter in place of "#"."""
+        fixed, _, repeated = text.partition(" * ")
+        words = fixed.split() + [word.replace("#", str(n)) for n in range(1200) for word in repeated.split()]
+        assert not run_windowed(store, [word.encode() for word in words], 2)[0].startswith(b"-")
 
-    def slow_disk(call: str, _size: int) -> int | None:
-        nonlocal blocking_reads, polls
-        if threading.current_thread() is threading.main_thread():
-            blocking_reads += call == "pread"
-            return errno.EAGAIN if call == "preadv2" else None
-        polls += call == "preadv2"
-        return errno.EAGAIN if call == "preadv2" and polls % 3 else None
-
-    async def write(key: bytes) -> None:
-        put({key: b"new"})
+    async def replicate(*commands: str) -> None:
+        for command in commands:
+            execute(first, command)
         us.transport.local_write()
         await eventually_async(lambda: second.digest() == first.digest(), what="it has arrived")
 
     async def test() -> None:
-        nonlocal blocking_reads
         async with running(us, eu):
-            put({b"%04d" % each: random.Random(each).randbytes(3000) for each in range(1000)})
-            await write(b"loaded")
-            second.compact(keep_log=True)
-            blocking_reads = 0
-            for each in range(60, 1000, 60):
-                await write(b"%04d" % each)
-            assert blocking_reads < 8, "of 16 keys in blocks far apart"
+            await connected(us, eu)
+            await replicate(
+                "mset * k# v", "hset hash * f# v", "zadd scores * # m#", "rpush list * v#", "sadd deleted * m#",
+                "sadd small a b", "xadd stream 1 f v", "hexpire hash 900 fields 1 f7",
+            )  # fmt: skip
+            await replicate("del deleted")
+            execute(second, "zrank scores m600")
+            execute(second, "lindex list 600")
+            writes = (
+                "incr counter", "append k77 more", "mset * k# w", "hset hash f7 new", "zadd scores 900.5 m3",
+                "zadd scores * 7 n#", "linsert list before v600 new", "sadd deleted again", "del small",
+                "xadd stream 2 f v", "ltrim list 500 900", "del scores hash list",
+            )  # fmt: skip
+            for commands in [writes] if is_backlog else zip(writes):
+                second.compact(keep_log=True)
+                disk.evict()
+                await replicate(*commands)
+                disk.warm_up()
+                assert disk.stalls == [], commands
+            assert disk.misses > 0
+            assert rebuild(second) == second.digest_leaves()
 
-    ports, files = {"us": free_port(), "eu": free_port()}, FaultyFiles(slow_disk, durable=False)
+    ports, disk = {"us": free_port(), "eu": free_port()}, ColdDisk()
+    options: dict[str, Any] = {"mapped_reads": False, "block_cache_bytes": 0, "pack_bytes": 0}
     with (
         Database(tmp_path / "us") as first,
-        Database(tmp_path / "eu", files=files, background=False, mapped_reads=False) as second,
+        Database(tmp_path / "eu", files=disk.files, background=False, **options) as second,
     ):
-        put = first.map(b"map").set if in_map else first.put_many
-        us = Shell(authority, "us", first, ports["us"], {})
+        second.defer_freeing()
+        keep_system_resident(second)
+        us = Shell(authority, "us", first, ports["us"], {"eu": ports["eu"]})
+        eu = Shell(authority, "eu", second, ports["eu"], {"us": ports["us"]})
+        run(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(40, 2))
+def test_rehearsed_merges_leave_no_trace(authority: Path, tmp_path: Path, seed: int) -> None:
+    async def test() -> None:
+        async with running(us, eu):
+            await connected(us, eu)
+            for step in range(25):
+                for number in range(20):
+                    host, client = clients[rng.random() < 0.3]
+                    client.send(request(*draw_command(rng, 100 * step + number + 1)))
+                    while not client.arrived():
+                        host.frontend.tick()
+                second.compact(keep_log=True)
+                disk.evict()
+                for shell in us, eu:
+                    shell.transport.local_write()
+                await eventually_async(lambda: second.digest() == first.digest(), what="converged")
+                disk.warm_up()
+            assert disk.misses > 25
+            assert rebuild(second) == second.digest_leaves()
+            assert second.verify().ok
+
+    ports, disk, rng = {"us": free_port(), "eu": free_port()}, ColdDisk(), random.Random(seed)
+    options: dict[str, Any] = {"mapped_reads": False, "block_cache_bytes": 0, "pack_bytes": None if seed % 2 else 0}
+    with (
+        Database(tmp_path / "us", "os") as first,
+        Database(tmp_path / "eu", "os", files=disk.files, background=False, **options) as second,
+        ExitStack() as stack,
+    ):
+        clients = [(host, stack.enter_context(host.connect())) for host in map(Serving, (first, second))]
+        for host, _ in clients:
+            stack.callback(host.frontend.close_all)
+        us = Shell(authority, "us", first, ports["us"], {"eu": ports["eu"]})
         eu = Shell(authority, "eu", second, ports["eu"], {"us": ports["us"]})
         run(test)
 
