@@ -22,6 +22,8 @@ from tests.support import eventually
 OPTIONS = ("--durability=os",)
 # The period of most of a node's timers.
 IDLE_SECONDS = 1.0
+# A new node stores its first configuration and polls more often until then, and the builds' nodes differ in age.
+SETTLING_SECONDS = 15.0
 
 
 class Build:
@@ -148,8 +150,10 @@ def starting(build: Build) -> Iterator[Round]:
 def idling(build: Build) -> Iterator[Round]:
     """An operation is one second without requests."""
     pid = build.shared_node.process.pid
+    settled_at = time.monotonic() + SETTLING_SECONDS
 
     def run_round() -> float:
+        time.sleep(max(settled_at - time.monotonic(), 0))
         began, before = time.monotonic(), cpu_seconds(pid)
         time.sleep(IDLE_SECONDS)
         return (cpu_seconds(pid) - before) / (time.monotonic() - began)

@@ -22,7 +22,7 @@ __all__ = ["close_in_forks", "new_worker", "start_tending"]
 _SYNC_POLL_MS = 100
 _TEND_MS = 1000
 # A worker waits at least so many seconds while no key changes.
-_IDLE_SECONDS = 0.5
+_IDLE_SECONDS = 1.0
 
 _open_stores: weakref.WeakSet[Store] = weakref.WeakSet()
 

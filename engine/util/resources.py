@@ -68,7 +68,15 @@ def default_bytes(usual: int, divisor: int) -> int:
 
 def private_memory() -> int | None:
     """Return the process's resident bytes without mapped files, which the kernel can evict; None without /proc."""
-    pages = _read(Path("/proc/self/statm")).split()
+    # An idle node reads this every second, and a text file object would cost more than the read.
+    try:
+        descriptor = os.open("/proc/self/statm", os.O_RDONLY)
+        try:
+            pages = os.read(descriptor, 256).split()
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return None
     return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else None
 
 

@@ -18,7 +18,7 @@ from everwrite.crdt.clock import merge
 from everwrite.errors import Unavailable
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.effective_rules import Home
-from everwrite.server.common.util.cadence import beat_after
+from everwrite.server.common.util.cadence import beat_after, next_poll
 from everwrite.server.replication.protocol.wire.request_kinds import MOVE_HOME
 from everwrite.server.requests.connections.connection import get_monotonic_ns
 from everwrite.server.requests.homes.home_table import HomeTable, Stage
@@ -98,8 +98,12 @@ class Homes:
         while True:
             self.refresh()
             # A change of the table ends the pause, since it may bring another cut.
-            with trio.move_on_at(beat_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS)) as self._pause:
-                await self._arrivals.reach(*self.table.awaited())
+            with trio.CancelScope() as self._pause:
+                if self._waiting or self.table.numbers or self.table.known():
+                    self._pause.deadline = beat_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS)
+                    await self._arrivals.reach(*self.table.awaited())
+                else:
+                    await next_poll(LOOK_SECONDS)  # the first home arrives in a log
 
     def refresh(self) -> None:
         """Apply what has changed in the table or the log."""
