@@ -163,7 +163,7 @@ cdef class NativeLoop:
             watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
 
     cdef _serve_between_steps(self):
-        """Serve each service that has work, once. Trio would only log an instrument's error, so the task raises it."""
+        """Serve each service that has work, once."""
         cdef pollfd watched[SERVICES_MAX]
         cdef timespec timeout = timespec(0, 0)
         cdef Py_ssize_t i, count = len(self._services)
@@ -179,6 +179,7 @@ cdef class NativeLoop:
                 try:
                     self._serve(service)
                 except BaseException as error:
+                    # Trio would only log an instrument's error, so the service's task raises it.
                     service.paused, self._failures[service] = True, error
                     self._scopes[service].cancel()
 
