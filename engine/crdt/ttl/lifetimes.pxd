@@ -10,7 +10,7 @@ Invariant: each field is a maximum or a union, so the join is associative, commu
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.crdt.state cimport Head, Lifetimes, TtlWrite
+from everwrite.crdt.state cimport Head, Lifetimes, TtlWrite, UnseenTtls
 from everwrite.util.coding cimport Buffer, Reader, Slice
 
 cdef enum:
@@ -22,6 +22,7 @@ cdef enum:
 cdef enum EndCause:
     KEY_EXPIRY = 0
     KEY_EVICTION = 1
+    OTHER_END = 2           # a store answers another one's end, and starts no lifetime
 
 
 cdef struct LifetimeEnd:
@@ -64,6 +65,8 @@ cdef bint is_newest_write_a_delete(const Head* head) noexcept nogil    # with a 
 # The newest explicit write if such a delete has not seen it, and has no TTL of its own; else timestamp 0.
 cdef TtlWrite ttl_missed_by_delete(const Head* head) noexcept nogil
 cdef bint shows_missed_ttl(const Head* head) noexcept nogil        # that write gives the key its TTL
+# A SET or a replacement removes the TTL, unless it sets one.
+cdef void add_implied_ttl(const Head* head, UnseenTtls* unseen, Dot value) noexcept nogil
 cdef Dot newest_reset(const Head* head) noexcept nogil
 cdef bint is_repaired(const Head* head) noexcept nogil             # the TTL is that of a repair
 # The TTL of the key if no update has survived its resets, and the write that gives it.

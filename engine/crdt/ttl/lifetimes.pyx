@@ -146,7 +146,7 @@ cdef Slice _read_record(Lifetimes* record, Reader* r) noexcept nogil:
     cdef Reader each = reader_of(ends)
     while next_lifetime_end(&each, &end):
         r.failed |= dot_compare(end.dot, last) <= 0 or end.state.size > ENDED_STATE_BYTES_MAX
-        r.failed |= end.cause > KEY_EVICTION
+        r.failed |= end.cause > OTHER_END
         last = end.dot
     r.failed |= each.failed
     return ends
@@ -409,8 +409,7 @@ cdef bint is_unlisted_ttl(const Head* head, TtlWrite held) noexcept nogil:
     )
 
 
-cdef void _add_implied_ttl(const Head* head, UnseenTtls* unseen, Dot value) noexcept nogil:
-    """A SET or a replacement removes the TTL, unless it sets one."""
+cdef void add_implied_ttl(const Head* head, UnseenTtls* unseen, Dot value) noexcept nogil:
     if is_unseen_ttl(head, value) and not has_unseen_ttl(unseen, value):
         add_unseen_ttl(unseen, TtlWrite(value, 0, 0))
 
@@ -423,9 +422,9 @@ cdef void _list_unseen_ttls(const Head* head, UnseenTtls* unseen) noexcept nogil
         memcpy(unseen.writes, head.lifetimes.unseen.writes, unseen.count * sizeof(TtlWrite))
     else:
         add_unseen_ttl(unseen, newest_ttl_write(head))
-    _add_implied_ttl(head, unseen, head.replacement.dot)
+    add_implied_ttl(head, unseen, head.replacement.dot)
     if head.has_register and not head.tombstone:
-        _add_implied_ttl(head, unseen, head_write_dot(head))
+        add_implied_ttl(head, unseen, head_write_dot(head))
 
 
 cdef int64_t _deadline_without_repairs(const Head* head, Dot reset) noexcept nogil:

@@ -13,7 +13,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl,
+    ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, OTHER_END, LifetimeEnd, explicit_ttl,
     is_newest_write_a_delete, is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end,
     put_lifetime_end, start_lifetimes, ttl_after_resets,
 )
@@ -152,7 +152,7 @@ cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil:
 
 cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state) noexcept nogil:
     cdef Lifetimes record
-    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, KEY_EXPIRY, state, False)
+    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, OTHER_END, state, False)
     lifetimes_init(&record)
     cdef int status = put_lifetime_end(&record.ends, &end)
     return _put_lifetimes(keys, &record) or status

@@ -361,7 +361,7 @@ cdef TtlWrite wanted_ttl(Keyspace keys, TtlWrite held) noexcept nogil:
     # The updates that follow this store's own reset are no survivors, and expired ones are removed instead.
     if is_own(keys, newest_reset(head).origin):
         wanted = ttl_after_resets(head)
-    elif dot_compare(restart, kept.dot) > 0 and (
+    elif dot_compare(restart, kept.dot) > 0 and dot_compare(restart, newest_reset(head)) <= 0 and (
         is_own(keys, restart.origin) or (has_expired and dot_compare(restart, head.lifetimes.reset_saw) > 0)
     ):
         is_followed = dot_compare(explicit_ttl(head).dot, restart) > 0
@@ -373,31 +373,14 @@ cdef TtlWrite wanted_ttl(Keyspace keys, TtlWrite held) noexcept nogil:
     # Another store's repair is corrected by its writer, except for a SET that the record lacks.
     if dot_compare(kept.dot, held.dot) == 0 and is_unlisted_ttl(head, held):
         return wanted
-    if has_expired and _outlives_repair(keys, held, kept, wanted):
+    # Nor does it end a lifetime that this store has started without a TTL, whichever of the two repairs comes first.
+    if has_expired and is_own(keys, wanted.dot.origin) and dot_compare(wanted.dot, restart) == 0:
         return wanted
     # If only that store's survivors have no TTL, they get this one.
     if wanted.deadline and head_deadline(head) == 0 and dot_compare(wanted.dot, newest_reset(head)) < 0:
         if is_unseen_ttl(head, wanted.dot):
             return wanted
     return TtlWrite(head.expiry_dot, head_deadline(head), 0)
-
-
-cdef bint _outlives_repair(Keyspace keys, TtlWrite held, TtlWrite kept, TtlWrite wanted) noexcept nogil:
-    """Whether this store's repair would also have been made before another store's arrived, and gives a longer life.
-
-    It is then made afterwards too, so that the order of the two does not matter. The survivors' TTL `kept` has passed.
-    """
-    cdef int64_t now_ms = keys.clock.now_ms(), repaired_ms = head_deadline(&keys.head)
-    if repaired_ms == 0 or has_passed(wanted, now_ms):
-        return False
-    # This store has started a lifetime without a TTL.
-    if is_own(keys, wanted.dot.origin) and dot_compare(wanted.dot, keys.head.lifetimes.restart) == 0:
-        return True
-    # The reset has overwritten the TTL of this store's updates, which were live until `kept` arrived.
-    return (
-        repaired_ms <= now_ms and not has_passed(held, now_ms) and held.deadline != wanted.deadline
-        and dot_compare(held.dot, kept.dot) < 0 and not is_own(keys, newest_reset(&keys.head).origin)
-    )
 
 
 cdef uint64_t last_own_update(Keyspace keys) noexcept nogil:

@@ -35,4 +35,6 @@ cdef Standing standing_of(Keyspace keys) noexcept nogil
 cdef bint may_lapse(Keyspace keys, const Standing* before, bint has_lapses) noexcept nogil    # after a merge
 # Start or update the key's `Lapse`. `previous` and `state`: as in a `LifetimeEnd`, from before the merge.
 cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot previous, bytes state) except -1
+# After the merge of an end, unless a `Lapse` does so: pass `state` on to a third store that has extended the TTL.
+cdef int show_removals(ExpiryConflicts conflicts, Dot previous, bytes state) except -1
 cdef Lapse find_lapse(ExpiryConflicts conflicts)        # None if it has none, or a client has updated the key since

@@ -132,6 +132,22 @@ cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot pre
     return 0
 
 
+cdef int show_removals(ExpiryConflicts conflicts, Dot previous, bytes state) except -1:
+    """A state does not tell this store's removals from those of the end, so the third one would undo them."""
+    cdef Keyspace keys = conflicts.keys
+    cdef Lapse lapse = find_lapse(conflicts)
+    cdef size_t i
+    if not keys.head.collection_count or (lapse is not None and lapse.is_over):
+        return 0
+    if len({keys.own_origin >> 16, *[keys.applied.dots[i].origin >> 16 for i in range(keys.applied.size)]}) < 3:
+        return 0
+    cdef Leftovers repair = Leftovers()
+    repair.key, repair.is_recorded, repair.ttl = copied(keys.loaded_key()), True, keys.head.lifetimes.ended
+    repair.previous, repair.state = previous, state
+    repair.plan(keys, [b""])
+    return conflicts.queue(repair)
+
+
 # ---- the decision ----
 
 

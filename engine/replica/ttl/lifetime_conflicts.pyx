@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport ttl_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, KEY_EVICTION, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired,
+    ENDED_STATE_BYTES_MAX, KEY_EVICTION, OTHER_END, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired,
     lifetimes_decode, newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
 )
 from everwrite.keys.deltas cimport takes_updates
@@ -30,7 +30,7 @@ from everwrite.replica.ttl.expiry_repairs cimport (
     Extension, SurvivorsTtl, begin_extension, checked, copied, has_own_ttl, has_unstable_updates, is_own,
     last_own_update, load_their_head, outlives, wanted_ttl,
 )
-from everwrite.replica.ttl.lapses cimport Lapse, Standing, find_lapse, follow_lapse, may_lapse, standing_of
+from everwrite.replica.ttl.lapses cimport Standing, follow_lapse, may_lapse, show_removals, standing_of
 from everwrite.replica.ttl.unrecorded_conflicts cimport shows_unrecorded_end
 from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
@@ -50,6 +50,7 @@ cdef struct BeforeMerge:
     Dot restart
     Dot repair
     uint64_t unseen         # a checksum of its unseen writes
+    Dot replacement
 
 
 cdef bint is_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil:
@@ -74,8 +75,8 @@ cdef bint _is_recorded_state(Keyspace keys, const Change* change, bint finalized
     if not load_their_head(keys, change):
         return True
     cdef bint has_record = keys.theirs.has_lifetimes
-    # The floor of a recorded end must not pass for an unrecorded one, also after a delete has dropped that end.
-    if has_record and (keys.theirs.lifetimes.ended.timestamp or _is_new_update(keys, keys.theirs.lifetimes.reset.dot)):
+    # The floors of a recorded reset must not pass for an unrecorded end.
+    if has_record and keys.theirs.lifetimes.reset.dot.timestamp:
         return True
     if has_record and _brings_new_end(keys, change):
         return True
@@ -122,7 +123,7 @@ cdef void _note_before(Keyspace keys, BeforeMerge* before) noexcept nogil:
     if head.has_register and not head.tombstone and before.own.updated < head_write_dot(head).timestamp:
         if dot_compare(newest_ttl_write(head).dot, head_write_dot(head)) < 0:
             before.written = newest_ttl_write(head)
-    before.unseen = _unseen_checksum(head)
+    before.unseen, before.replacement = _unseen_checksum(head), head.replacement.dot
     before.dropped = before.restart = before.repair = Dot(0, 0)
     if head.has_lifetimes:
         before.dropped, before.restart = head.lifetimes.dropped.dot, head.lifetimes.restart
@@ -156,25 +157,17 @@ cdef bint _may_lose_ttl(Keyspace keys, const BeforeMerge* before) noexcept nogil
     cdef bint changed = (
         dot_compare(newest_reset(head), before.own.reset) != 0
         or dot_compare(explicit_ttl(head).dot, before.written.dot) != 0
+        or dot_compare(head.replacement.dot, before.replacement) != 0
     )
     # A delete may have removed the survivors for which this store has repaired the TTL.
     if is_repaired(head) and is_own(keys, head.expiry_dot.origin) and head_deadline(head):
         if dot_compare(newest_reset(head), before.own.reset) != 0:
             return True
-    # Only these two can bring back a key that has expired.
-    if head.has_lifetimes and not (is_repaired(head) and has_passed(before.own.ttl, keys.clock.now_ms())):
+    if head.has_lifetimes:
         changed |= dot_compare(head.lifetimes.dropped.dot, before.dropped) != 0
         changed |= dot_compare(head.lifetimes.restart, before.restart) != 0
         changed |= dot_compare(head.lifetimes.repair, before.repair) != 0 or _unseen_checksum(head) != before.unseen
     return changed and wanted_ttl(keys, before.written).deadline != head_deadline(head)
-
-
-cdef bint _brings_passed_repair(Keyspace keys, const BeforeMerge* before) noexcept nogil:
-    cdef const Head* head = &keys.head
-    return (
-        is_repaired(head) and dot_compare(head.lifetimes.repair, before.repair) != 0
-        and 0 < head_deadline(head) <= keys.clock.now_ms()
-    )
 
 
 cdef int _queue_after_merge(
@@ -182,18 +175,13 @@ cdef int _queue_after_merge(
 ) noexcept with gil:
     """`previous` and `state`: for `follow_lapse`."""
     cdef Keyspace keys = conflicts.keys
-    cdef BeforeMerge relied = before[0]
     cdef SurvivorsTtl repair
-    cdef Lapse lapse
     try:
         key = copied(keys.loaded_key())
         checked(keys, keys.load(SPACE_USER, bytes_slice(key)))
-        # A log brings a TTL that has passed before its repair, and a state brings both at once.
-        if _brings_passed_repair(keys, before) and (lapse := find_lapse(conflicts)) is not None and not lapse.is_over:
-            relied.written = lapse.before.ttl
-        if _may_lose_ttl(keys, &relied):
+        if _may_lose_ttl(keys, before):
             repair = SurvivorsTtl()
-            repair.key, repair.held = key, relied.written
+            repair.key, repair.held = key, before.written
             conflicts.queue_urgent(repair)
         if state.size or may_lapse(keys, &before.own, conflicts.has_lapses):
             follow_lapse(conflicts, &before.own, previous, copied(state))
@@ -247,7 +235,7 @@ cdef class NewEnd:
     cdef Dot dot
     cdef Dot ttl
     cdef Dot previous
-    cdef bint evicted
+    cdef int cause
     cdef bint is_apart
     cdef bytes inline_state
 
@@ -269,7 +257,7 @@ cdef list _new_ends(Keyspace keys, const Lifetimes* record):
         if _is_new_update(keys, end.dot):
             found = NewEnd()
             found.dot, found.ttl, found.previous = end.dot, end.ttl, end.previous
-            found.evicted, found.is_apart = end.cause == KEY_EVICTION, end.is_apart
+            found.cause, found.is_apart = end.cause, end.is_apart
             found.inline_state = copied(end.state)
             ends.append((end.previous.timestamp if _is_new_update(keys, end.previous) else 0, len(ends), found))
     return [each for _, _, each in sorted(ends)]
@@ -281,11 +269,14 @@ cdef int _merge_ends(ExpiryConflicts conflicts, const Change* change, BeforeMerg
     cdef Dot previous = newest_lifetime_end(keys)
     cdef Dot ended = keys.theirs.lifetimes.ended
     cdef Extension extension
+    cdef NewEnd end
     cdef Dot extended
     cdef Buffer state
     buffer_init(&state)
     try:
         ends = _new_ends(keys, keys.theirs.lifetimes)
+        for end in ends:
+            ended = end.ttl if dot_compare(end.ttl, ended) > 0 else ended   # the removal of leftovers does not raise it
         if has_unstable_updates(keys) and not _includes_own_updates(keys, change):
             checked(keys, put_ended_state(keys, &state))
         extension = conflicts.find_extension()
@@ -298,7 +289,11 @@ cdef int _merge_ends(ExpiryConflicts conflicts, const Change* change, BeforeMerg
         _merge_keeping_extended(conflicts, change, ends, ended)
         if keys.errors.failed:
             return Status.ERR_FAILED
-        return _queue_after_merge(conflicts, before, previous, buffer_slice(&state))
+        if _queue_after_merge(conflicts, before, previous, buffer_slice(&state)) < 0:
+            return Status.ERR_FAILED
+        if state.size and dot_compare(before.own.ended, standing_of(keys).ended) < 0:
+            show_removals(conflicts, previous, copied(buffer_slice(&state)))
+        return Status.OK
     except BaseException as error:
         # Native callers take no exception.
         return conflicts.fail(error)
@@ -384,7 +379,8 @@ cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change
     entries = repair.copy_entries(keys) if not TRAITS[repair.kind].rights else {}
     for each in ends:
         if _is_new_update(keys, each.dot):
-            repair.restarts.setdefault(each.dot.origin, each.dot.timestamp)
+            if each.cause != OTHER_END:
+                repair.restarts.setdefault(each.dot.origin, each.dot.timestamp)
             if change.flags and dot_compare(each.ttl, repair.ttl) <= 0:
                 _add_unseen_elements(keys, repair, each.state(keys, change), entries)
     checked(keys, merge_change(keys, change))
@@ -443,7 +439,7 @@ cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, Dot ended):
     cdef Keyspace keys = conflicts.keys
     cdef Extension repair = conflicts.find_extension()
     if repair is not None and not repair.is_replaced(keys) and dot_compare(end.ttl, repair.ttl) < 0:
-        return None if end.evicted and repair.deadline else repair
+        return None if end.cause == KEY_EVICTION and repair.deadline else repair
     cdef Standing now = standing_of(keys)
     cdef TtlWrite own = _own_ttl(keys, end.ttl)
     cdef int order = dot_compare(ended, own.dot)
@@ -451,10 +447,12 @@ cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, Dot ended):
         return None
     if has_passed(own, keys.clock.now_ms()) or order > 0 or (order == 0 and now.holds):
         return None
-    if end.evicted and own.deadline:
+    if order < 0 and not now.holds and dot_compare(now.ttl.dot, own.dot) == 0:
+        return None     # its condition has failed, which a repair may hide
+    if end.cause == KEY_EVICTION and own.deadline:
         return None     # only a PERSIST prevents an eviction
     # The TTL is that of a later lifetime, or of another value.
-    if dot_compare(now.ended, end.ttl) >= 0 or dot_compare(newest_lifetime_end(keys), end.ttl) > 0:
+    if dot_compare(now.ended, end.ttl) >= 0 or _has_restarted_since(&keys.head, end.ttl):
         return None
     if dot_compare(now.removal, end.ttl) > 0 or dot_compare(head_write_dot(&keys.head), end.ttl) > 0:
         return None
@@ -464,6 +462,15 @@ cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, Dot ended):
     repair = begin_extension(keys)
     repair.ttl, repair.deadline, repair.register = own.dot, own.deadline, keys.head.dot
     return repair
+
+
+cdef bint _has_restarted_since(const Head* head, Dot ttl) noexcept nogil:
+    cdef Reader ends = reader_of(buffer_slice(&head.lifetimes.ends) if head.has_lifetimes else empty_slice())
+    cdef LifetimeEnd end
+    while next_lifetime_end(&ends, &end):
+        if end.cause != OTHER_END and dot_compare(end.dot, ttl) > 0:
+            return True
+    return False
 
 
 cdef TtlWrite _own_ttl(Keyspace keys, Dot ended) noexcept nogil:

@@ -96,6 +96,40 @@ def test_a_rate_limiter_does_not_get_the_sum_of_another_regions_past_windows(del
     assert int(a[KEY]) <= 102
 
 
+def test_a_removal_in_a_third_replica_holds(deliver):
+    a, b, c = sharing(3, keys=())
+    b.set(KEY).add(b"stays", b"removed")
+    exchange(a, b, c)
+    b.expire(KEY, 10)
+    send_changes(b, a)
+    a.persist(KEY)
+    c.set(KEY).remove(b"removed")
+    at(20, a, b, c)
+    b.set(KEY).add(b"new")
+    deliver(b, c)
+    c.repair_expiry(wait=False)
+    deliver(c, a)
+    a.repair_expiry(wait=False)
+    assert set(a.set(KEY)) == {b"stays", b"new"}
+
+
+def test_an_extension_holds_after_leftovers_of_an_earlier_lifetime_were_removed(deliver):
+    a, b = sharing(2)
+    b.set(KEY).add(b"leftover")
+    at(20, a, b)
+    a.set(KEY).add(b"second")
+    a.expire(KEY, 10)
+    at(21, a, b)
+    for _ in range(2):
+        exchange(a, b)
+    a.persist(KEY)
+    at(40, a, b)
+    b.set(KEY).add(b"third")
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert set(a.set(KEY)) == {b"second", b"third"}
+
+
 def ended():
     """Two stores, of which the second has ended the lifetime of a large set."""
     a, b = sharing(2, (*FILLER, SECRET))

@@ -371,7 +371,8 @@ def test_pending_repairs_of_many_keys_take_bounded_memory(monkeypatch):
         for key in keys:
             db.set(key).add(b"%d" % db.store_id)
         send_changes(db, a)
-        assert len(a.expiry_conflicts) == len(keys)
+        # An extended key also waits to pass its state on.
+        assert len(a.expiry_conflicts) == len(keys) + len(keys[::2])
         assert a.expiry_conflicts.memory_bytes <= 3 * limit
     while a.repair_expiry(50, wait=False):
         assert a.expiry_conflicts.memory_bytes <= 3 * limit

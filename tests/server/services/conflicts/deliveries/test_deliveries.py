@@ -137,14 +137,14 @@ THREE_REGIONS = [
         "incr k; 0:B(pexpire k 25000) 3:A(set k 5 px 1000000) 4:B(incr k) 5:B(del k / incrby k 20)",
         b"20\r\n:-1",
     ),
-    # A replacement that has lost does not decide the TTL of its region's later updates.
+    # An update that survives the delete follows it, and so does the replacement that had removed its TTL.
     (
         "set",
         (
             "sadd k x / pexpire k 15000; 0:B(sadd j b / rename j k) 1:A(sadd j a / rename j k) 3:B(sadd k c) "
             "4:A(pexpire k 1000000) 5:A(del k)"
         ),
-        b"c\r\n:978900",
+        b"c\r\n:-1",
     ),
     # Two regions end the lifetime of a bitmap that the third has extended.
     (
@@ -173,6 +173,34 @@ def test_three_regions_end_as_one_would(tmp_path, way):
     results = outcomes(tmp_path, histories, way, *SCHEDULES["three regions"])
     for (_, text, expected), (shown, *_) in zip(THREE_REGIONS, results, strict=True):
         assert expected in shown.replace(PONG, b""), text
+
+
+# Too rare for a sample: the rules once needed a SET or a replacement that had lost, or missed one of its changes.
+RARE = [
+    ("counter", "nothing; 1:B(del k / incr k / pexpire k 1000000) 2:A(set k 5) 4:A(del k / incr k)"),
+    ("counter", "nothing; 1:B(incr k / pexpire k 1000000 nx) 3:A(del k / incr k) 4:C(set k 5) 5:A(del k / incr k)"),
+    ("counter", "incr k / pexpire k 1000000; 2:B(del k / incr k) 4:C([del k / incr k / pexpire k 25000]) 5:A(del k)"),
+    (
+        "counter",
+        (
+            "incr k / pexpire k 25000; 1:C(del k / incr k / pexpire k 1000000) 2:A(set k 5) "
+            "4:B(incr k / pexpire k 15000 nx)"
+        ),
+    ),
+    ("set", "sadd k x; 2:C(sadd k c / pexpire k 1000000 nx) 4:A([del k / sadd k a]) 5:C(pexpire k 1000000 gt)"),
+    (
+        "set",
+        (
+            "sadd k x / pexpire k 15000; 0:C(pexpire k 1000000 gt) 2:A(del k / sadd k a) "
+            "3:C(sadd k c / pexpire k 25000) 4:C(persist k) 5:B(sadd k b / pexpire k 25000 nx)"
+        ),
+    ),
+]
+
+
+@pytest.mark.parametrize("schedule", list(SCHEDULES)[2:])
+def test_rare_histories_end_alike(tmp_path, schedule):
+    assert differences(tmp_path, [History.parse(*each) for each in RARE], *SCHEDULES[schedule], "lww") == {}
 
 
 @every_way
