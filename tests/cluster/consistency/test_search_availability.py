@@ -78,7 +78,7 @@ class Reader(threading.Thread):
                     with self.node.client() as connection:
                         self.check(connection, f"{self.node.region}{turn}")
                 except (AssertionError, redis.RedisError) as error:
-                    self.problems.append(f"{self.node.name}: {error!r}")
+                    self.problems.append(f"{self.node.name}: {type(error).__name__}: {error}")
             time.sleep(0.05)
 
     def check(self, connection, tag):
@@ -161,7 +161,8 @@ def test_no_query_fails(tmp_path):
         leader.start().wait_ready()
         eventually(lambda: reader.problems or reader.answers > answers + 10)
         settle()
-        assert [problem for each in readers for problem in each.problems] == []
+        problems = [problem for each in readers for problem in each.problems]
+        assert not problems, "\n".join(problems)
 
 
 def _accepts_writes(connection):
