@@ -256,12 +256,21 @@ cdef class Files:
         """Rename `source` to `target`, replacing it. Durable after `sync_folder`."""
         cdef bytes old = os.fsencode(source)
         cdef bytes new = os.fsencode(target)
-        check(self.rename(old, new))
+        cdef const char* raw_old = old
+        cdef const char* raw_new = new
+        cdef int status
+        with nogil:
+            status = self.rename(raw_old, raw_new)
+        check(status)
 
     def remove(self, path):
         """Remove the file `path`. Durable after `sync_folder`."""
         cdef bytes name = os.fsencode(path)
-        check(self.unlink(name))
+        cdef const char* raw = name
+        cdef int status
+        with nogil:
+            status = self.unlink(raw)
+        check(status)
 
     def sync_folder(self, path):
         """Make the names created, renamed and removed in the folder `path` durable."""
@@ -316,13 +325,17 @@ cdef class File:
         cdef uint8_t[::1] view = data
         cdef int64_t got = 0
         if size:
-            got = check_size(self.files.read(self.handle, offset, &view[0], size))
-        return bytes(data[:got])
+            with nogil:
+                got = self.files.read(self.handle, offset, &view[0], size)
+        return bytes(data[:check_size(got)])
 
     def write(self, uint64_t offset, const uint8_t[::1] data):
         """Write all of `data` at `offset`."""
+        cdef int status
         if data.shape[0]:
-            check(self.files.write(self.handle, offset, &data[0], data.shape[0]))
+            with nogil:
+                status = self.files.write(self.handle, offset, &data[0], data.shape[0])
+            check(status)
 
     def sync(self):
         """Make the file's content durable. After a failure don't call it again: give the file up."""
@@ -333,11 +346,17 @@ cdef class File:
 
     def truncate(self, uint64_t size):
         """Cut the file off at `size` bytes, or extend it with zeros."""
-        check(self.files.truncate(self.handle, size))
+        cdef int status
+        with nogil:
+            status = self.files.truncate(self.handle, size)
+        check(status)
 
     def allocate(self, uint64_t size):
         """Make the file at least `size` bytes long, new bytes zeros, and reserve the space for all of them."""
-        check(self.files.allocate(self.handle, size))
+        cdef int status
+        with nogil:
+            status = self.files.allocate(self.handle, size)
+        check(status)
 
     def size(self):
         """The file's size in bytes."""
