@@ -48,6 +48,9 @@ def two_regions(folder, size):
             us.nodes[0].launch()
             eu.start()
             us.nodes[0].wait_ready()
+            # A snapshot of a node that is still bootstrapping cannot serve without its peers.
+            for node in eu.nodes:
+                eventually(lambda n=node: "event=bootstrapped" in n.background.output(), seconds=SECONDS)
             yield links, eu, us.nodes[0]
         finally:
             eu.end()
