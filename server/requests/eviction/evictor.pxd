@@ -7,6 +7,8 @@ So one region *trims*. Another one does so only if it has keys that the first ca
 
 Like a command, an eviction by a leader that is catching up needs a quorum read of its key: see `propose`.
 
+A victim is seldom in memory. Its eviction is *put off* while the disk reads it, unless the debt has grown too large.
+
 Thread safety: the node's main thread only.
 """
 
@@ -15,6 +17,7 @@ from libc.stdint cimport int64_t
 
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits
+from everwrite.server.requests.connections.connection cimport monotonic_ns
 from everwrite.server.requests.eviction.key_table cimport KeySlot
 from everwrite.server.requests.eviction.usage cimport POOLS, Candidate, Pool, Usage
 from everwrite.server.requests.routing.call_frame cimport CallFrame
@@ -44,6 +47,13 @@ cdef class Evictor(MemoryLimits):
     cdef int limited_count
     cdef Buffer victim                  # the stored key that was evicted last
     cdef bint victim_was_live           # else it had expired
+    cdef int64_t retry_ns               # monotonic: when an eviction that was put off becomes due; 0: there is none
+    cdef int64_t put_off_ns             # when it was first put off; 0: the last attempt has not missed
+
+    cdef inline void resume(self) noexcept nogil:
+        """Become `due` if it is time to retry."""
+        if self.retry_ns and self.retry_ns <= monotonic_ns():
+            self.retry_ns, self.due = 0, self.active
 
     # The following need the store's lock, and no atomic group may be open.
 
@@ -56,7 +66,7 @@ cdef class Evictor(MemoryLimits):
 
     # Catch up, and go on with the scan and the expired keys until the monotonic time `until_ns`. True: done.
     cdef bint prepare(self, int64_t until_ns) noexcept nogil
-    # Evict one key into `victim`, for this node's debt or, with `trimming`, for any excess. False: none has to go.
+    # Evict one key into `victim`, for this node's debt or, with `trimming`, for any excess. False: none goes now.
     cdef bint evict(self, bint trimming) noexcept nogil
 
     # Follow a change of the ring or the leaders.
@@ -68,6 +78,8 @@ cdef class Evictor(MemoryLimits):
     cdef void _watch_excess(self, Pool* pool) noexcept nogil
     cdef bint _has_exclusive_keys(self, const Pool* pool) noexcept nogil
     cdef bint _evict_from(self, Pool* pool) noexcept nogil
+    cdef bint _may_put_off(self, const Pool* pool) noexcept nogil
+    cdef void _put_off(self, Pool* pool, bint is_candidate) noexcept nogil
     cdef KeySlot* _choose(self, Pool* pool) noexcept nogil
     cdef KeySlot* _still_victim(self, Pool* pool, const Candidate* candidate) noexcept nogil
     cdef int _find_candidates(self, Pool* pool) noexcept nogil

@@ -11,6 +11,7 @@ from everwrite.keys.generic cimport op_evict
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits
+from everwrite.server.requests.connections.connection cimport monotonic_ns
 from everwrite.server.requests.eviction.key_table cimport (
     TABLE_SHARDS, KeyRecord, KeySlot, TableShard, record_key, record_of, table_bytes, table_clear, table_find,
 )
@@ -28,6 +29,7 @@ from everwrite.util.coding cimport (
     reader_of,
 )
 from everwrite.util.prefetch cimport prefetch_line
+from everwrite.util.status cimport Status
 
 from everwrite.server.common.settings.consistency import Level
 
@@ -40,6 +42,9 @@ cdef enum:
     PIN_PROBES = 8
     SETTLING_MS = 5000          # of elections and hand-backs
     OVERDUE_MS = 5000           # in which an excess has not fallen
+    VICTIM_POLL_NS = 200_000
+    PUT_OFF_NS_MAX = 1_000_000_000      # a failed read looks like a slow one
+    DEBT_SHARE_DIVISOR = 64     # a debt above this part of the share slows the writers: evictions wait for the disk
 
 cdef int LEVEL_SERIAL = Level.SERIAL
 cdef dict RANKINGS = {
@@ -416,14 +421,14 @@ cdef class Evictor(MemoryLimits):
         return False
 
     cdef bint _evict_from(self, Pool* pool) noexcept nogil:
-        cdef bint leased = self.quorums.members > 1
+        cdef bint leased = self.quorums.members > 1, may_miss = self._may_put_off(pool)
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef KeySlot* slot
         cdef Slice key
         cdef int status, evicting = self.store.keyspace.evicting_databases
         if (leased and not self.leaders.may_run()) or (<GuardedClock>self.store.clock).refuses_writes:
             return False
-        if _is_outdated(self.usage, self.levels):
+        if _is_outdated(self.usage, self.levels) or (may_miss and self.retry_ns):
             return False
         slot = self._choose(pool)
         if slot == NULL:
@@ -439,7 +444,16 @@ cdef class Evictor(MemoryLimits):
         if self.levels.home_count and self.levels.homes.level(key):
             # No other region writes the key, except a later home, which this eviction must not defeat.
             self.store.keyspace.evicting_databases = 0
+        # A victim that a quorum has confirmed cannot be chosen again.
+        if may_miss and not self._may_be_stale(slot):
+            self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
+            self.store.keyspace.lsm.cache.allow_misses(True)
         status = op_evict(self.store.keyspace, key)
+        if self.store.keyspace.lsm.cache.end_attempt():
+            self._put_off(pool, slot.hash != pool.oversized)
+            status = Status.ERR_MISSED
+        else:
+            self.put_off_ns = 0
         self.store.keyspace.evicting_databases = evicting
         if leased:
             self.store.clock.manual_ms, self.store.clock.ordering = manual_ms, False
@@ -447,6 +461,25 @@ cdef class Evictor(MemoryLimits):
             self.usage.forget(pool, slot)   # the cursor was reset
         self.victim_was_live = status > 0
         return status >= 0
+
+    cdef bint _may_put_off(self, const Pool* pool) noexcept nogil:
+        return pool.debt <= pool.share // DEBT_SHARE_DIVISOR and (
+            self.put_off_ns == 0 or monotonic_ns() - self.put_off_ns < PUT_OFF_NS_MAX
+        )
+
+    cdef void _put_off(self, Pool* pool, bint is_candidate) noexcept nogil:
+        """Keep the victim that has missed for the retry, and start the reads of the next ones."""
+        cdef const KeySlot* slot
+        cdef int i
+        self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
+        self.store.keyspace.lsm.cache.allow_misses(True)
+        for i in range(pool.candidate_count):
+            if (slot := table_find(&pool.table, pool.candidates[i].hash)) != NULL:
+                self.store.keyspace.begin(record_key(record_of(&pool.table, slot)))
+        self.store.keyspace.lsm.cache.end_attempt()
+        pool.candidate_count += is_candidate
+        self.retry_ns = monotonic_ns() + VICTIM_POLL_NS
+        self.put_off_ns = self.put_off_ns or monotonic_ns()
 
     cdef KeySlot* _choose(self, Pool* pool) noexcept nogil:
         cdef KeySlot* slot = table_find(&pool.table, pool.oversized) if pool.oversized else NULL

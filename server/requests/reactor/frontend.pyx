@@ -255,6 +255,7 @@ cdef class Frontend:
             self.expire_ns = now + EXPIRE_INTERVAL_NS
         at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.exchange.due_ns))
         at = _earlier(at, _earlier(self.connections.recheck_ns, self.executor.disk_waits.due_ns))
+        at = _earlier(at, self.evictor.retry_ns)
         # An alarm that comes too early costs less than setting it each time.
         if at and (at < self.alarm_ns or self.alarm_ns <= now):
             self.alarm_ns = at

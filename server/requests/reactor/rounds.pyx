@@ -160,6 +160,7 @@ cdef class Rounds:
         cdef Connection* c
         if self.executor.disk_waits.due_ns:
             self.executor.disk_waits.resume()
+        self.evictions.evictor.resume()
         count = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
         count = max(count, 0)
         resumed = self.connections.ready.size

@@ -35,6 +35,8 @@ __all__ = ["Control"]
 # In front of a read that has met a key with several values.
 _UNRESOLVED_MARK = b"\0"
 
+_Fields = Callable[[], Mapping[str, object]]
+
 
 class Control:
     """Answers the commands that the frontend hands up: the `handler` of a `Frontend`.
@@ -70,10 +72,10 @@ class Control:
         server, compaction = ServerCommands(host), CompactionCommands(host)
         self.info_fields["stats"].append(self._totals.fields)
         self.info_fields["memory"].append(self._script_memory)
-        self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.key_map).fields)
+        self._keyspace = KeyspaceInfo(host.store, lambda: host.frontend.key_map)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]
         self._commands: dict[str, Callable[[Client, list[bytes]], object]] = {
-            "info": lambda client, args: self.info(args, client),
+            "info": self._answer_info,
             "config|resetstat": self._reset_statistics,
             **command_info.COMMANDS,
             **memory_commands(host),
@@ -145,12 +147,29 @@ class Control:
             self._diagnostics.note_control(client, row, args, time.monotonic_ns() - began_ns, reply or b"")
         return reply
 
-    def info(self, args: list[bytes], client: Client | None = None) -> object:
-        """The reply to INFO with these arguments, the first of which is its name."""
-        own: dict[str, list[Callable[[], Mapping[str, object]]]] = {}
+    def info(self, args: list[bytes]) -> object:
+        """The reply to a script's INFO with these arguments, the first of which is its name."""
+        return self._info_writer(None, args)(self._keyspace.fields)
+
+    def _answer_info(self, client: Client, args: list[bytes]) -> object:
+        write = self._info_writer(client, args)
+
+        async def write_later() -> object:
+            return write((await self._keyspace.wait_for_fields()).copy)
+
+        try:
+            return write(self._keyspace.resident_fields)
+        except BlockingIOError:
+            return self.host.access.later(client, write_later)
+
+    def _info_writer(self, client: Client | None, args: list[bytes]) -> Callable[[_Fields], Verbatim]:
+        """Return a function from the source of the keyspace section to INFO's reply. It may outlive the client."""
+        wanted = [shown(arg) for arg in args[1:]]
+        own: dict[str, list[_Fields]] = {}
         for name, fields in (section for each in self.port_fields for section in each(client).items()):
             own.setdefault(name, [*self.info_fields[name]]).append(fields.copy)
-        return Verbatim(info_text(self.host, [shown(arg) for arg in args[1:]], self.info_fields | own))
+        more = self.info_fields | own
+        return lambda keyspace: Verbatim(info_text(self.host, wanted, more | {"keyspace": [keyspace]}))
 
     def _is_monitor(self, client: Client) -> bool:
         return self._diagnostics is not None and bool(self._diagnostics.client_fields(client))

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from everwrite.bindings.freeing_steps import pending_frees
+from everwrite.bindings.resident_reads import without_waiting
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
 from everwrite.server.control.region_health.endpoints import ClientEndpoint, place_lines
@@ -99,6 +100,13 @@ def _clients(host: Host) -> Lines:
     }
 
 
+def _pending_frees(host: Host) -> int:
+    try:
+        return without_waiting(host.store, lambda: pending_frees(host.store))
+    except BlockingIOError:
+        return 1  # freeing has not finished, and the count is not worth a wait for the disk
+
+
 def _memory(host: Host) -> Lines:
     resident, peak = _resident_bytes(), _peak_bytes()
     system = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
@@ -114,7 +122,7 @@ def _memory(host: Host) -> Lines:
         "total_system_memory": system,
         "total_system_memory_human": human_bytes(system),
         "mem_fragmentation_ratio": "1.00",
-        "lazyfree_pending_objects": pending_frees(host.store),
+        "lazyfree_pending_objects": _pending_frees(host),
     }
 
 

@@ -7,9 +7,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+import trio
+
 from everwrite.bindings.access import database_key_counts
 from everwrite.bindings.census import count_expiring
 from everwrite.bindings.expired_keys import count_expired
+from everwrite.bindings.resident_reads import without_waiting
 from everwrite.crdt.database_keys import database_number, database_prefix, instances_prefix, is_instance, is_regional_id
 from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import EverwriteError, StorageError
@@ -22,6 +25,9 @@ __all__ = ["KeyspaceInfo"]
 KEYS_PER_CALL: Final = 10_000
 # A store that needs several calls is scanned at most this often.
 PAUSE_SECONDS: Final = 1.0
+DISK_POLL_SECONDS: Final = 0.002
+# A failed read looks like a slow one, so the last scan waits for its reads.
+DISK_POLLS_MAX: Final = 500
 
 # Keys, keys with a TTL, and the sum of their TTLs in ms.
 Counts = tuple[int, int, float]
@@ -92,6 +98,18 @@ class KeyspaceInfo:
     def __init__(self, store: Database, key_map: Callable[[], KeyMap]) -> None:
         self._store, self._key_map = store, key_map
         self._censuses: dict[bytes, _Census] = {}
+
+    def resident_fields(self) -> dict[str, str]:
+        """As `fields`, but raises BlockingIOError instead of waiting for the disk."""
+        return without_waiting(self._store, self.fields)
+
+    async def wait_for_fields(self) -> dict[str, str]:
+        """As `fields`, but other tasks run while the disk reads."""
+        for _ in range(DISK_POLLS_MAX):
+            await trio.sleep(DISK_POLL_SECONDS)
+            with suppress(BlockingIOError):
+                return self.resident_fields()
+        return self.fields()
 
     def fields(self) -> dict[str, str]:
         """A line for each database that has keys on this node."""

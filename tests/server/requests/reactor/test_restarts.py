@@ -6,15 +6,17 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from everwrite.api.database import Database
 from everwrite.bindings.access import keep_system_resident
 from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.server.commands.handlers.internal.loading import commands_for
+from everwrite.server.requests.reactor.loop import serve_frontend
 from tests.combination.clients import SCRIPT, words_of
 from tests.combination.tables.commands import CASES
-from tests.support import eventually
+from tests.support import eventually, eventually_async
 from tests.support.cold_disk import ColdDisk
 from tests.support.sampling import seeds, sized
 from tests.support.serving import Serving, request
@@ -274,6 +276,8 @@ def test_a_restore_does_not_wait_for_the_device(tmp_path):
     ("wait", "wake", "rival"),
     [
         ("blmove source target left left 0", "rpush source item", "lpop source"),
+        ("blmove source target left left 0", "rpush source item", "eval return/redis.call('lpop','source') 0"),
+        ("blmove source target left left 0", "rpush source item", "rename source other"),
         ("bzpopmin set 0", "zadd set 1 item", "zpopmin set"),
         ("xreadgroup group g c block 0 streams stream >", "xadd stream 2 f item", "xtrim stream maxlen 0"),
     ],
@@ -289,8 +293,75 @@ def test_a_woken_client_waits_for_the_disk_and_keeps_its_turn(tmp_path, wait, wa
         blocked.send(request(*wait.split()))
         eventually(lambda: node.host.frontend.tick() >= 0 and node.host.frontend.statistics()["blocked_clients"])
         disk.evict()
-        node.run([wake.split(), rival.split()])
+        node.run([wake.split(), [word.replace("/", " ") for word in rival.split()]])
         replies = []
         eventually(lambda: node.host.frontend.tick() >= 0 and (replies.extend(blocked.arrived()) or replies))
         assert b"item" in replies[0]
         assert (disk.stalls, node.host.frontend.statistics()["disk_stalls"]) == ([], 0)
+
+
+def test_woken_clients_that_wait_for_the_disk_keep_their_order(tmp_path):
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path)
+        node, frontend = twins.cold, twins.cold.host.frontend
+        node.run([["rpush", f"target{number}", Random(number).randbytes(9000)] for number in range(3)])
+        node.store.compact()
+        for number in range(3):
+            blocked = stack.enter_context(node.host.connect())
+            blocked.send(request("blmove", "source", f"target{number}", "left", "left", 0))
+            eventually(lambda n=number: frontend.tick() >= 0 and frontend.statistics()["blocked_clients"] > n)
+        twins.disk.evict()
+        node.run([["rpush", "source", 0, 1, 2, 3]])
+        replies = node.run([["lpop", key] for key in ("source", "target0", "target1", "target2")])
+        assert replies == [b"$1\r\n%d\r\n" % number for number in (3, 0, 1, 2)]
+
+
+async def serve_until(node, is_done):
+    """Run the node's event loop, whose own timers have to wake it."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve_frontend, node.host.frontend)
+        nursery.start_soon(node.host.access.run)
+        await eventually_async(is_done)
+        nursery.cancel_scope.cancel()
+
+
+def test_info_does_not_wait_for_the_device(tmp_path):
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path)
+        node, disk = twins.cold, twins.disk
+        node.store.defer_freeing()
+        node.run([expanded("mset * k# v"), expanded("sadd set * m#"), ["del", "set"]])
+        node.run([["pexpire", "k1", 5], ["expire", "k999", 60]])
+        node.store.set_time(node.store.now_ms() + 10)
+        node.store.compact()
+        disk.evict()
+        node.peer.send(request("info") + request("ping"))
+        replies = []
+        trio.run(serve_until, node, lambda: replies.extend(node.peer.arrived()) or len(replies) == 2)
+        info, pong = replies
+        assert b"db0:keys=1199,expires=1,avg_ttl=59990," in info
+        assert b"lazyfree_pending_objects:1\r\n" in info
+        assert (pong, disk.stalls) == (b"+PONG\r\n", [])
+        assert disk.misses > 0
+
+
+@pytest.mark.parametrize(("value_bytes", "stalls"), [(3000, False), (60_000, True)])
+def test_an_eviction_waits_for_the_device_only_under_a_large_debt(tmp_path, value_bytes, stalls):
+    rng = Random(0)
+    with ExitStack() as stack:
+        twins = Twins(stack, tmp_path)
+        node, disk, frontend = twins.cold, twins.disk, twins.cold.host.frontend
+        node.run([["hset" if n % 2 else "set", f"k{n}", *["f"][: n % 2], rng.randbytes(500)] for n in range(1100)])
+        node.store.compact()
+        frontend.evictor.configure((1 << 30, "allkeys-lru"), {})
+        frontend.evictor.poll(trims=False)
+        eventually(lambda: frontend.tick() >= 0 and not frontend.evictor.counting)
+        limit = frontend.evictor.pools()[None][0]
+        frontend.evictor.configure((limit, "allkeys-lru"), {})
+        disk.evict()
+        assert node.run([["set", "new", bytes(value_bytes)]]) == [b"+OK\r\n"]
+        trio.run(serve_until, node, lambda: frontend.evictor.pools()[None][0] <= limit)
+        assert bool(disk.stalls) == stalls
+        disk.warm_up()
+        assert node.store.key_count() == 1101 - frontend.evictor.evicted_keys
+        assert node.store.verify().ok
