@@ -21,11 +21,11 @@ from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
-    SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Row, element_decode, element_encode, element_free,
-    element_init, head_deadline, head_decode, head_encode, head_free, head_init,
+    SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Lifetimes, Row, TtlWrite, element_decode, element_encode,
+    element_free, element_init, head_decode, head_encode, head_free, head_init,
 )
 from everwrite.crdt.ttl.field_ends cimport is_field_end
-from everwrite.crdt.ttl.lifetimes cimport shows_missed_ttl
+from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end, put_lifetime_end
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
@@ -264,8 +264,6 @@ cdef class Restamper:
         cdef bytes value
         cdef int i
         check(head_decode(head, stored))
-        if shows_missed_ttl(head):      # which needs the lifetime record
-            head.deadline, head.expiry_dot = head_deadline(head), head.dot
         if head.has_register:
             self._dot(&head.dot)
             head.rank = self.timestamp(0, head.rank)
@@ -277,19 +275,56 @@ cdef class Restamper:
                 head.deadline = self.new_deadline(head.expiry_dot.timestamp, head.deadline)
             self._dot(&head.expiry_dot)
         for i in range(head.ttl_count):
-            if head.ttls[i].deadline and head.ttls[i].dot.timestamp > self.cutoff and self.replacements is not None:
-                head.ttls[i].deadline = self.new_deadline(head.ttls[i].dot.timestamp, head.ttls[i].deadline)
-            self._dot(&head.ttls[i].dot)
+            self._ttl_write(&head.ttls[i])
         if head.has_lost:
             self._dot(&head.lost)
         head.replacement.after = self.timestamp(head.replacement.dot.origin, head.replacement.after)
         self._dot(&head.replacement.dot)
         self._dot(&head.deleted)
-        head.has_lifetimes = False      # its states have timestamps too
+        if head.has_lifetimes:
+            self._lifetimes(head.lifetimes)
         for i in range(head.collection_count):
             self._dot(&head.collections[i].newest)
         self._rows(head.rows, head.size, True)
         return check(head_encode(head, &self.encoded))
+
+    cdef int _ttl_write(self, TtlWrite* write) except -1:
+        if write.deadline:
+            write.deadline = self.deadline(write.dot.timestamp, write.deadline)
+        return self._dot(&write.dot)
+
+    cdef int _lifetimes(self, Lifetimes* record) except -1:
+        """The record must stay: it decides whether a TTL that a delete has missed applies to the key."""
+        cdef int i
+        self._ttl_write(&record.newest)
+        self._ttl_write(&record.dropped)
+        self._ttl_write(&record.reset)
+        self._dot(&record.reset_saw)
+        self._dot(&record.restart)
+        self._dot(&record.deletion)
+        self._dot(&record.repair)
+        self._dot(&record.ended)
+        record.unseen.seen_upto = self.timestamp(0, record.unseen.seen_upto)
+        for i in range(record.unseen.context_count):
+            self._dot(&record.unseen.context[i])
+        for i in range(record.unseen.count):
+            self._ttl_write(&record.unseen.writes[i])
+        return self._ends(&record.ends)
+
+    cdef int _ends(self, Buffer* ends) except -1:
+        cdef bytes before = ends.data[: ends.size] if ends.size else b""
+        cdef Reader r = reader_of(_slice(before))
+        cdef LifetimeEnd end
+        ends.size = 0
+        while next_lifetime_end(&r, &end):
+            # The state of such an end has timestamps to replace too, and only guides repairs.
+            if end.dot.timestamp > self.cutoff:
+                end.state.size, end.is_apart = 0, False
+            self._dot(&end.dot)
+            self._dot(&end.ttl)
+            self._dot(&end.previous)
+            check(put_lifetime_end(ends, &end))
+        return 0
 
     cdef int _element(self, int kind, Slice stored) except -1:
         cdef ElementDot* write
@@ -352,7 +387,7 @@ cdef class Restamper:
 
 
 cdef void _drop_field_ends(Element* element) noexcept:
-    """Like the lifetime record, the marks only guide repairs."""
+    """The marks only guide repairs."""
     cdef size_t i, kept = 0
     for i in range(element.row_count):
         if not is_field_end(element.rows[i].origin):
@@ -368,6 +403,9 @@ cdef uint64_t _newest_in(const Head* head) noexcept nogil:
         newest = max(newest, head.dot.timestamp)
     if head.has_expiry:
         newest = max(newest, head.expiry_dot.timestamp)
+    if head.has_lifetimes:
+        newest = max(newest, head.lifetimes.reset.dot.timestamp, head.lifetimes.restart.timestamp)
+        newest = max(newest, head.lifetimes.newest.dot.timestamp, head.lifetimes.repair.timestamp)
     for i in range(head.size):
         newest = max(newest, head.rows[i].context, head.rows[i].seen, head.rows[i].counter, head.rows[i].floor)
     for i in range(<size_t>head.collection_count):

@@ -21,7 +21,7 @@ from everwrite.tools.clock_repair import repair_clock, repair_stores
 from tests.reference.workload import make_request
 from tests.simulation.harness.engine_store import EngineStore
 from tests.support.sampling import seeds
-from tests.support.stores import exchange, open_store
+from tests.support.stores import exchange, open_store, send_changes
 
 NOW_MS = 1_700_000_000_000
 HOURS_MS = 8 * 3_600_000
@@ -154,7 +154,7 @@ def test_random_histories_of_stores_that_were_ahead_together(seed: int) -> None:
         for now_ms, _ in zip(times, range(80), strict=False):
             for store in writers:
                 store.set_time(now_ms)
-            writer, key = EngineStore(random.choice(writers)), random.choice(keys)
+            writer, key = EngineStore(random.choice(writers), keeps_records=True), random.choice(keys)
             shown = writer.reading(key)
             request = make_request(random, key, now_ms, shown and shown[0])
             if not request.deadline_ms:
@@ -282,3 +282,76 @@ def test_field_ttls_from_the_wrong_clock_restart() -> None:
     assert store.map(b"map")[b"field"] == b"1.5"
     assert access.field_deadline(store, b"map", b"field") == pytest.approx(NOW_MS + 60_000, abs=2000, rel=0)
     assert store.verify().ok
+
+
+def unseen_by_a_delete(*, delete_at_ms: int) -> tuple[Database, Database]:
+    """A store, and a peer whose earlier member and one-day TTL the store's delete has not seen."""
+    store, peer = open_store(1, now_ms=NOW_MS - 10), open_store(2, now_ms=NOW_MS - 10)
+    store[b"met"] = peer[b"met"] = b""
+    exchange(store, peer)
+    peer.set(b"k").add(b"survivor")
+    peer.expire(b"k", 86_400)
+    store.set_time(delete_at_ms)
+    store.set(b"k").add(b"deleted")
+    del store[b"k"]
+    send_changes(peer, store)
+    return store, peer
+
+
+def test_a_ttl_that_a_future_delete_has_missed_keeps_its_time() -> None:
+    store, peer = unseen_by_a_delete(delete_at_ms=NOW_MS + HOURS_MS)
+    (store,) = repaired(store)
+    peer.set_time(LATER_MS)
+    assert store.why(b"k")["expires_at_ms"] == NOW_MS - 10 + 86_400_000
+    assert_converged(store, peer)
+    assert peer.why(b"k")["expires_at_ms"] == NOW_MS - 10 + 86_400_000
+
+
+def test_a_ttl_that_a_delete_has_missed_converges_after_a_future_write() -> None:
+    store, peer = unseen_by_a_delete(delete_at_ms=NOW_MS)
+    exchange(store, peer)
+    store.set_time(NOW_MS + HOURS_MS)
+    store.set(b"k").add(b"future")
+    (store,) = repaired(store)
+    peer.set_time(LATER_MS)
+    assert_converged(store, peer)
+
+
+def test_a_future_write_after_a_delete_does_not_get_the_ttl_that_it_has_missed() -> None:
+    store, peer, third = (open_store(number, now_ms=NOW_MS - 10) for number in (1, 2, 3))
+    store[b"met"] = peer[b"met"] = b""
+    exchange(store, peer, third)
+    peer.set(b"k").add(b"survivor")
+    peer.expire(b"k", 1)
+    store.set_time(NOW_MS)
+    store.set(b"k").add(b"deleted")
+    del store[b"k"]
+    send_changes(store, third)
+    send_changes(peer, third)
+    store.set_time(NOW_MS + HOURS_MS)
+    store.set(b"k").add(b"new")
+    (store,) = repaired(store)
+    third.set_time(LATER_MS)
+    send_changes(store, third)
+    assert b"new" in third.set(b"k")
+    assert third.ttl(b"k") is None
+
+
+@pytest.mark.parametrize("ends_ahead", [False, True])
+def test_a_large_ended_lifetime_can_still_be_extended(ends_ahead: bool) -> None:
+    store, peer = open_store(1, now_ms=NOW_MS - 5000), open_store(2, now_ms=NOW_MS - 5000)
+    members = {b"%0200d" % number for number in range(40)}
+    store.set(b"k").add(*members)
+    store.expire(b"k", 1)
+    peer[b"met"] = b""
+    exchange(store, peer)
+    peer.persist(b"k")
+    store.set_time(NOW_MS + HOURS_MS * ends_ahead)
+    store.set(b"k").add(b"new")
+    store.set_time(NOW_MS + HOURS_MS)
+    store.set(b"k").add(b"future")
+    (store,) = repaired(store)
+    peer.set_time(LATER_MS)
+    exchange(store, peer)
+    assert_converged(store, peer)
+    assert set(store.set(b"k")) == members | {b"new", b"future"}
