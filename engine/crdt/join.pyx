@@ -1,5 +1,7 @@
 """The one join of states; see join.pxd for its laws."""
 
+from libc.stdint cimport uint64_t
+
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.ttl.lifetimes cimport add_ttl_write, join_lifetimes, newest_ttl_write
@@ -217,15 +219,26 @@ cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
     return Outcome.UNCHANGED
 
 
+cdef uint64_t _collected_reset(const Head* head, const Head* other) noexcept nogil:
+    """The timestamp of the newest reset of `head` if `other` has had it and has dropped its record; else 0."""
+    if not head.has_lifetimes:
+        return 0
+    cdef Dot reset = head.lifetimes.reset.dot
+    if other.has_lifetimes and dot_compare(other.lifetimes.reset.dot, reset) >= 0:
+        return 0
+    return reset.timestamp if _covers(other.rows, other.size, reset) else 0
+
+
 cdef int _join_records(Head* mine, const Head* theirs) noexcept nogil:
-    cdef Dot reset = theirs.lifetimes.reset.dot
-    cdef bint is_collected = _covers(mine.rows, mine.size, reset) and not (
-        mine.has_lifetimes and dot_compare(mine.lifetimes.reset.dot, reset) >= 0
-    )
-    cdef int status = join_lifetimes(mine, theirs.lifetimes)
+    cdef uint64_t collected = max(_collected_reset(mine, theirs), _collected_reset(theirs, mine))
+    cdef int status = Status.OK
+    if theirs.has_lifetimes:
+        status = join_lifetimes(mine, theirs.lifetimes)
+    else:
+        add_ttl_write(mine.lifetimes, newest_ttl_write(theirs))
     # An old state may lack the restart that had followed its delete, and must not bring back a TTL.
-    if status >= 0 and is_collected:
-        add_reset_context(&mine.lifetimes.unseen, Dot(0, reset.timestamp))
+    if status >= 0 and collected:
+        add_reset_context(&mine.lifetimes.unseen, Dot(0, collected))
     return status
 
 
@@ -235,10 +248,8 @@ cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     cdef Collection* held
     cdef int status
     cdef int i
-    if theirs.has_lifetimes and (status := _join_records(mine, theirs)) < 0:
+    if (mine.has_lifetimes or theirs.has_lifetimes) and (status := _join_records(mine, theirs)) < 0:
         return status
-    if mine.has_lifetimes and not theirs.has_lifetimes:
-        add_ttl_write(mine.lifetimes, newest_ttl_write(theirs))
     outcome |= _join_registers(mine, theirs)
     if (status := _join_deadlines(mine, theirs)) < 0:
         return status

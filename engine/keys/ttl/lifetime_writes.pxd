@@ -18,6 +18,7 @@ cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil    # w
 # The update drops the TTL of an empty key, or ends the lifetime of an expired one.
 cdef int record_restart(Keyspace keys) noexcept nogil
 cdef int record_creation(Keyspace keys) noexcept nogil        # of a key that is missing, and has no TTL to drop
+cdef int record_cleared_ttl(Keyspace keys) noexcept nogil     # for an update of a key that exists
 cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil
 cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil
 # The update removes this store's part of the lifetime `ttl`. `previous` and `state`: as in a `LifetimeEnd`.

@@ -8,14 +8,14 @@ from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, KIND_BITS, KIND_FIELD_TTL, KIND_STRING, SPACE_USER, Collection, ContextWalk, Element, Head,
-    Lifetimes, Row, TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted,
-    head_find, head_free, head_init, head_kind, head_row, row_live,
+    Lifetimes, Row, TtlWrite, context_next, context_walk, element_encode, head_deadline, head_decode, head_encode,
+    head_evicted, head_find, head_free, head_init, head_kind, head_row, head_write_dot, row_live,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
     ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, OTHER_END, LifetimeEnd, explicit_ttl,
-    is_newest_write_a_delete, is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end,
-    put_lifetime_end, start_lifetimes, ttl_after_resets,
+    is_newest_write_a_delete, is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, newest_ttl_write,
+    next_lifetime_end, put_lifetime_end, start_lifetimes, ttl_after_resets,
 )
 from everwrite.crdt.ttl.ttl_writes cimport add_reset_context
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
@@ -122,13 +122,38 @@ cdef int record_restart(Keyspace keys) noexcept nogil:
     return _put_lifetimes(keys, &record) or status
 
 
+cdef bint _hides_unstable_ttl(Keyspace keys) noexcept nogil:
+    """Whether only the register has cleared a TTL, which would return if a concurrent delete replaced the register."""
+    cdef const Head* head = &keys.head
+    if not (head.has_expiry and head.has_register) or head_deadline(head):
+        return False
+    cdef TtlWrite write = newest_ttl_write(head)
+    if write.deadline == 0 or dot_compare(write.dot, head_write_dot(head)) >= 0:
+        return False
+    if head.has_lifetimes and dot_compare(head.lifetimes.restart, write.dot) > 0:
+        return False
+    if vector_covers(keys.key_horizon(), write.dot.origin, write.dot.timestamp):
+        return False
+    return records_lifetimes(keys) and _has_other_writers(keys)
+
+
 cdef int record_creation(Keyspace keys) noexcept nogil:
     """Unlike the survivors of a delete, a key that is written anew must not get a TTL that the delete has missed."""
     cdef Lifetimes record
-    if not is_newest_write_a_delete(&keys.head):
+    if not (is_newest_write_a_delete(&keys.head) or _hides_unstable_ttl(keys)):
         return Status.OK
     lifetimes_init(&record)
     record.restart = _dot_of_delta(keys)
+    return _put_lifetimes(keys, &record)
+
+
+cdef int record_cleared_ttl(Keyspace keys) noexcept nogil:
+    """An update can survive a delete that the SET before it loses to, and must not get the TTL before that SET."""
+    cdef Lifetimes record
+    if keys.head.tombstone or keys.head.rank or not _hides_unstable_ttl(keys):
+        return Status.OK
+    lifetimes_init(&record)
+    start_lifetimes(&record, TtlWrite(keys.head.dot, 0, 0))
     return _put_lifetimes(keys, &record)
 
 

@@ -92,6 +92,51 @@ def test_a_key_that_is_written_after_the_delete_does_not_expire(replicas):
             assert (set(db.set(KEY)), db.ttl(KEY)) == ({b"new"}, None)
 
 
+def test_a_stale_replica_does_not_expire_a_new_key_whose_record_was_collected(replicas):
+    setter, deleter = replicas(2)
+    setter[KEY] = b"loses to the delete"
+    setter.expire(KEY, 1)
+    at(10, setter, deleter)
+    deleter.set(KEY).add(b"deleted")
+    del deleter[KEY]
+    with open_store(9, now_ms=NOW_MS) as stale:
+        join_state(deleter, stale, KEY)
+        deleter.set(KEY).add(b"new")
+        at(60_000, setter, deleter, stale)
+        for _ in range(3):
+            exchange(setter, deleter)
+            setter.report()
+        deleter.collect([setter.store_id, deleter.store_id])
+        deleter.set(KEY).add(b"drops the record")
+        join_state(deleter, stale, KEY)
+        assert (set(stale.set(KEY)), stale.ttl(KEY)) == ({b"new", b"drops the record"}, None)
+
+
+CLEARINGS = {"set": (b"5",), "delete": (None,), "set and delete": (b"text", None), "two sets": (b"text", b"5")}
+
+
+@pytest.mark.parametrize("deliver", [send_changes, lambda sender, receiver: join_state(sender, receiver, KEY)])
+@pytest.mark.parametrize("values", CLEARINGS.values(), ids=CLEARINGS)
+def test_a_ttl_that_was_cleared_before_an_update_does_not_return_with_a_delete(replicas, values, deliver):
+    survivor, deleter = replicas(2)
+    survivor[KEY] = b"cached"
+    survivor.expire(KEY, 1)
+    for value in values:
+        if value is None:
+            del survivor[KEY]
+        else:
+            survivor[KEY] = value
+    access.increment(survivor, KEY, 7)
+    at(10, survivor, deleter)
+    access.increment(deleter, KEY, 1)
+    del deleter[KEY]
+    at(60_000, survivor, deleter)
+    deliver(survivor, deleter)
+    assert access.increment(deleter, KEY, 100) == 107
+    collect_garbage(survivor, deleter)
+    assert [(db[KEY], db.ttl(KEY)) for db in (survivor, deleter)] == [(b"107", None)] * 2
+
+
 def run_limiters(stores, draw, update, keys):
     """Random requests and deletes. Each store's own updates travel separately, as those of a node do."""
     elapsed_ms, members = 0, [db.store_id for db in stores]
