@@ -15,9 +15,9 @@ from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    KIND_ENDED, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, Element, Head, Row, element_decode,
-    element_encode, element_free, element_init, element_key, head_deadline, head_decode, head_encode, head_free,
-    head_init, put_entry_key, row_live,
+    ELEMENT_KINDS, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, Element, Head, Row,
+    element_decode, element_encode, element_free, element_init, element_key, head_deadline, head_decode, head_encode,
+    head_free, head_init, is_element_kind, put_entry_key, row_live,
 )
 from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes, shows_missed_ttl
 from everwrite.storage.block_cache cimport BlockCache
@@ -321,7 +321,7 @@ cdef class Collector(CompactionFilter):
         if key.size < 6:
             return Collected.KEPT
         size = load_u32_big(key.data + 1)
-        if size + 6 + sizeof(Dot) == key.size and key.data[size + 5] == KIND_ENDED:
+        if size + 6 + sizeof(Dot) == key.size and _is_unjoined_kind(key.data[size + 5]):
             return _look_at_ended_state(self, slice_of(key.data + 5, size), dot_at(key.data + size + 6, 0))
         if size + 6 > key.size or not TRAITS[key.data[size + 5]].counters:
             return Collected.KEPT
@@ -358,6 +358,10 @@ cdef class Collector(CompactionFilter):
                 self.settled = self._is_settled()
                 status = self._note_unsettled()
         return status if status < 0 else self.settled
+
+
+cdef inline bint _is_unjoined_kind(int kind) noexcept nogil:
+    return is_element_kind(kind) and not ELEMENT_KINDS >> kind & 1
 
 
 cdef int _look_at_ended_state(Collector self, Slice key, Dot end) noexcept nogil:

@@ -5,8 +5,8 @@ from libc.stdint cimport uint8_t
 from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_LIFETIMES, Change, Part, dot_at, part_next, put_dot
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
-    KIND_ENDED, KIND_STRING, Head, element_add_dot, element_clear, element_decode, element_encode, element_key,
-    head_collection,
+    ELEMENT_KINDS, KIND_ENDED, KIND_STRING, Head, element_add_dot, element_clear, element_decode, element_encode,
+    element_key, head_collection,
 )
 from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, ends_of_record, next_lifetime_end
 from everwrite.keys.data_type cimport DataType
@@ -25,6 +25,7 @@ cdef class EndedStatePart(DataType):
     """The row of KIND_ENDED in the table of kinds."""
 
     part_of = KIND_STRING       # which lies in the head, as the lifetime record does
+    traits = "recent"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:
         return name.size == END_NAME_BYTES
@@ -103,7 +104,7 @@ cdef int ended_state_in(Keyspace keys, const Change* change, Dot end, Slice* sta
             while next_lifetime_end(&ends, &given):
                 if dot_compare(given.dot, end) == 0:
                     state[0] = given.state
-        elif part.tag == PART_ELEMENT_STATE and part.kind == KIND_ENDED and slice_equal(part.name, name):
+        elif part.tag == PART_ELEMENT_STATE and not ELEMENT_KINDS >> part.kind & 1 and slice_equal(part.name, name):
             status = element_decode(&keys.their_element, part.value)
             if status == Status.OK and keys.their_element.size:
                 state[0] = keys.their_element.dots[0].value

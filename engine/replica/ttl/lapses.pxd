@@ -14,6 +14,7 @@ from everwrite.crdt.state cimport TtlWrite
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport Leftovers
+from everwrite.util.coding cimport Slice
 
 
 cdef struct Standing:
@@ -34,7 +35,7 @@ cdef class Lapse(Leftovers):
 cdef Standing standing_of(Keyspace keys) noexcept nogil
 cdef bint may_lapse(Keyspace keys, const Standing* before, bint has_lapses) noexcept nogil    # after a merge
 # Start or update the key's `Lapse`. `previous` and `state`: as in a `LifetimeEnd`, from before the merge.
-cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot previous, bytes state) except -1
+cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot previous, Slice state) except -1
 # After the merge of an end, unless a `Lapse` does so: pass `state` on to a third store that has extended the TTL.
-cdef int show_removals(ExpiryConflicts conflicts, Dot previous, bytes state) except -1
+cdef int show_removals(ExpiryConflicts conflicts, Dot previous, Slice state) except -1
 cdef Lapse find_lapse(ExpiryConflicts conflicts)        # None if it has none, or a client has updated the key since

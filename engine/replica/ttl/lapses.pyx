@@ -16,7 +16,7 @@ from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
     Leftovers, checked, copied, has_unstable_updates, is_own, last_own_update,
 )
-from everwrite.util.coding cimport Buffer, Reader, buffer_free, buffer_init, buffer_slice, reader_of
+from everwrite.util.coding cimport Buffer, Slice, Reader, buffer_free, buffer_init, buffer_slice, reader_of
 
 from everwrite.replica.ttl.expiry_repairs import own_removals
 
@@ -106,7 +106,7 @@ cdef Lapse find_lapse(ExpiryConflicts conflicts):
     return None
 
 
-cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot previous, bytes state) except -1:
+cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot previous, Slice state) except -1:
     cdef Keyspace keys = conflicts.keys
     cdef Standing now = standing_of(keys)
     cdef Lapse lapse = find_lapse(conflicts)
@@ -119,8 +119,8 @@ cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot pre
     cdef bint has_ended = _has_ended(keys, &lapse.before, &now)
     lapse.is_over = _is_over(keys, &lapse.before, &now)
     lapse.ttl = now.ended if has_ended else _lifetime_ttl(keys, lapse.before.ttl, now.removal).dot
-    if state and not lapse.state:
-        lapse.previous, lapse.state = previous, state
+    if state.size and not lapse.state:
+        lapse.previous, lapse.state = previous, copied(state)
     if has_ended:
         lapse.writers = {}
     if lapse.is_over and lapse.parts is None:
@@ -132,7 +132,7 @@ cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot pre
     return 0
 
 
-cdef int show_removals(ExpiryConflicts conflicts, Dot previous, bytes state) except -1:
+cdef int show_removals(ExpiryConflicts conflicts, Dot previous, Slice state) except -1:
     """A state does not tell this store's removals from those of the end, so the third one would undo them."""
     cdef Keyspace keys = conflicts.keys
     cdef Lapse lapse = find_lapse(conflicts)
@@ -143,7 +143,7 @@ cdef int show_removals(ExpiryConflicts conflicts, Dot previous, bytes state) exc
         return 0
     cdef Leftovers repair = Leftovers()
     repair.key, repair.is_recorded, repair.ttl = copied(keys.loaded_key()), True, keys.head.lifetimes.ended
-    repair.previous, repair.state = previous, state
+    repair.previous, repair.state = previous, copied(state)
     repair.plan(keys, [b""])
     return conflicts.queue(repair)
 

@@ -184,7 +184,7 @@ cdef int _queue_after_merge(
             repair.key, repair.held = key, before.written
             conflicts.queue_urgent(repair)
         if state.size or may_lapse(keys, &before.own, conflicts.has_lapses):
-            follow_lapse(conflicts, &before.own, previous, copied(state))
+            follow_lapse(conflicts, &before.own, previous, state)
         return Status.OK
     except BaseException as error:
         # Native callers take no exception.
@@ -247,7 +247,7 @@ cdef class NewEnd:
         return copied(found)
 
 
-cdef list _new_ends(Keyspace keys, const Lifetimes* record):
+cdef list _new_ends(Keyspace keys, const Lifetimes* record, bint of_state):
     """Sorted so that each state follows those of the ends that it includes."""
     cdef Reader r = reader_of(buffer_slice(&record.ends))
     cdef LifetimeEnd end
@@ -258,7 +258,8 @@ cdef list _new_ends(Keyspace keys, const Lifetimes* record):
             found = NewEnd()
             found.dot, found.ttl, found.previous = end.dot, end.ttl, end.previous
             found.cause, found.is_apart = end.cause, end.is_apart
-            found.inline_state = copied(end.state)
+            # A delta follows the changes that its state shows, which can be large.
+            found.inline_state = copied(end.state) if of_state else b""
             ends.append((end.previous.timestamp if _is_new_update(keys, end.previous) else 0, len(ends), found))
     return [each for _, _, each in sorted(ends)]
 
@@ -274,7 +275,7 @@ cdef int _merge_ends(ExpiryConflicts conflicts, const Change* change, BeforeMerg
     cdef Buffer state
     buffer_init(&state)
     try:
-        ends = _new_ends(keys, keys.theirs.lifetimes)
+        ends = _new_ends(keys, keys.theirs.lifetimes, change.flags & CHANGE_FULL_STATE)
         for end in ends:
             ended = end.ttl if dot_compare(end.ttl, ended) > 0 else ended   # the removal of leftovers does not raise it
         if has_unstable_updates(keys) and not _includes_own_updates(keys, change):
@@ -292,7 +293,7 @@ cdef int _merge_ends(ExpiryConflicts conflicts, const Change* change, BeforeMerg
         if _queue_after_merge(conflicts, before, previous, buffer_slice(&state)) < 0:
             return Status.ERR_FAILED
         if state.size and dot_compare(before.own.ended, standing_of(keys).ended) < 0:
-            show_removals(conflicts, previous, copied(buffer_slice(&state)))
+            show_removals(conflicts, previous, buffer_slice(&state))
         return Status.OK
     except BaseException as error:
         # Native callers take no exception.

@@ -21,6 +21,7 @@ from everwrite.tools.doctor import diagnose, salvage
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.engine.integrity.test_backup import content, fill
 from tests.support import ROOT
+from tests.support.stores import exchange, join_state, open_store
 
 pytestmark = pytest.mark.slow
 
@@ -448,3 +449,29 @@ def test_a_store_that_is_ahead_is_salvaged_and_then_repaired(tmp_path: Path) -> 
     with everwrite.open(new, "os") as db:
         assert db.stats()["clock_ahead_ms"] == 0
         assert dict(db) == {b"before": b"1", b"in a table": b"2", b"in the log": b"3"}
+
+
+def test_an_ended_lifetime_without_its_head_does_not_remove_the_key_elsewhere(tmp_path: Path) -> None:
+    now_ms, draw = 1_800_000_000_000, random.Random(1)
+    peer = open_store(2, now_ms=now_ms)
+    with everwrite.open(tmp_path / "db", "os", background=False, now_ms=now_ms, log_keep_bytes=1) as db:
+        db[b"met"] = peer[b"met"] = b""
+        exchange(db, peer)
+        db.set(b"a set").add(*(draw.randbytes(200) for _ in range(40)))
+        db.expire(b"a set", 1)
+        for number in range(200):
+            db[b"filler %d" % number] = draw.randbytes(200)
+        for store in (db, peer):
+            store.set_time(now_ms + 2000)
+        db.set(b"a set").add(b"in the lost head")
+        exchange(db, peer)
+        db.compact()
+    shutil.rmtree(tmp_path / "db" / "wal")
+    (table,) = tables(tmp_path / "db")
+    flip(table, table.read_bytes().index(b"in the lost head"))
+    _, saved = salvage(tmp_path / "db", tmp_path / "new")
+    assert not saved.complete
+    with everwrite.open(tmp_path / "new", background=False, now_ms=now_ms + 2000) as new:
+        assert new.verify().ok
+        join_state(new, peer, b"a set")
+    assert set(peer.set(b"a set")) == {b"in the lost head"}

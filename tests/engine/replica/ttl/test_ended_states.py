@@ -2,12 +2,14 @@
 
 import pytest
 
+import everwrite
 from everwrite.bindings import access
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old
+from everwrite.storage import manifest
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
 from tests.support.small_parts import use_small_parts
-from tests.support.stores import collect_garbage, exchange, open_store, replayed, send_changes
+from tests.support.stores import collect_garbage, exchange, join_state, open_store, replayed, send_changes
 
 SECRET = b"expired secret"
 FILLER = {b"%0200d" % number for number in range(40)}
@@ -167,6 +169,23 @@ def test_a_large_state_is_collected_once_it_is_stable():
         collect_garbage(a, b)
     assert len(a.key_state(STATE)) == len(b.key_state(STATE)) < 300
     assert a.verify().ok
+
+
+def test_a_head_that_still_lists_collected_states_is_stored_as_newer(tmp_path):
+    a, b = ended()
+    collect_garbage(a, b)
+    with everwrite.open(tmp_path, "os", background=False, now_ms=b.wall_ms()) as db:
+        join_state(b, db, KEY)
+        version = next(iter(db.resync_batches({})))[1]
+    path = tmp_path / "tables" / "manifest"
+    assert (version, manifest.decode(path.read_bytes(), str(path)).version) == (3, manifest.VERSION_LIFETIMES)
+
+
+def test_a_read_waits_for_the_log_instead_of_fetching_a_large_state():
+    a, b = ended()
+    positions = {}
+    assert b.answer_piece(a.question([KEY]), 1 << 20, positions) == ([], b"")
+    assert b.origin in positions
 
 
 def test_large_states_do_not_grow_with_the_lifetimes():
