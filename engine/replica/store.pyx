@@ -414,9 +414,9 @@ cdef class Store:
         """Write long JSON arrays of numbers as runs from now on. Releases before 0.5 cannot read those."""
         self.keyspace.writes_json_runs = True
 
-    def enable_lifetime_records(self):
+    def enable_lifetime_records(self, bint enabled=True):
         """Record in a key's state what its deletes had seen of its TTL. Releases before 0.6 cannot read that."""
-        self.keyspace.writes_lifetimes = True
+        self.keyspace.writes_lifetimes = enabled
 
     def enable_recent_kinds(self):
         """Allow keys of the types that the previous release cannot read."""

@@ -42,10 +42,15 @@ REFUSALS = {
 
 
 class EngineStore:
-    """What replication uses is the database's own; requests and readings are in the reference's words."""
+    """What replication uses is the database's own; requests and readings are in the reference's words.
 
-    def __init__(self, database: Database, *, may_be_damaged: bool = False) -> None:
+    The reference has no lifetime record, and so no TTL that a delete has missed. So requests and `reap` switch the
+    record off, except with `keeps_records`.
+    """
+
+    def __init__(self, database: Database, *, may_be_damaged: bool = False, keeps_records: bool = False) -> None:
         self.database = database
+        self.keeps_records = keeps_records
         # The oracle does not model repairs; tests/simulation/scenarios/expiry.py checks their outcome.
         database.expiry_conflicts.enabled = False
         # Looked up often, by the oracle and by replication.
@@ -81,6 +86,7 @@ class EngineStore:
 
     def execute(self, request: Request) -> Reply:
         """Run one operation: its answer, or why it is refused."""
+        self.database.enable_lifetime_records(self.keeps_records)
         try:
             return self._execute(request)
         except tuple(REFUSALS) as error:
@@ -195,6 +201,7 @@ class EngineStore:
 
         With `members`, only those that are stable by their reports.
         """
+        self.database.enable_lifetime_records(self.keeps_records)
         before = self.database.last_timestamp
         if members is None:
             self.database.reap_expired()
