@@ -268,7 +268,7 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     # A stable removal is concurrent with nothing.
     if over and status == Status.OK and (anew or keys.expired or not head_expired(&keys.head, keys.clock.now_ms())):
         status = record_restart(keys)
-    elif (keys.head.has_lifetimes or keys.head.has_expiry) and status == Status.OK:
+    elif keys.head.has_register and status == Status.OK:
         status = record_creation(keys) if keys.absent else record_cleared_ttl(keys)
     return status
 

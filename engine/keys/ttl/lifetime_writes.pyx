@@ -12,6 +12,7 @@ from everwrite.crdt.state cimport (
     head_evicted, head_find, head_free, head_init, head_kind, head_row, head_write_dot, row_live,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
+from everwrite.crdt.ttl.implied_ttls cimport live_set_dot
 from everwrite.crdt.ttl.lifetimes cimport (
     ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, OTHER_END, LifetimeEnd, explicit_ttl,
     is_newest_write_a_delete, is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, newest_ttl_write,
@@ -148,12 +149,18 @@ cdef int record_creation(Keyspace keys) noexcept nogil:
 
 
 cdef int record_cleared_ttl(Keyspace keys) noexcept nogil:
-    """An update can survive a delete that the SET before it loses to, and must not get the TTL before that SET."""
+    """An update can survive a delete that the SET before it loses to, and must not get a TTL before that SET."""
     cdef Lifetimes record
-    if keys.head.tombstone or keys.head.rank or not _hides_unstable_ttl(keys):
+    cdef Dot written = live_set_dot(&keys.head)
+    if dot_compare(written, newest_ttl_write(&keys.head).dot) <= 0:
+        return Status.OK
+    if not (records_lifetimes(keys) and _has_other_writers(keys)):
+        return Status.OK
+    # Until the SET is stable, an older TTL may still arrive.
+    if vector_covers(keys.key_horizon(), written.origin, written.timestamp) and not _hides_unstable_ttl(keys):
         return Status.OK
     lifetimes_init(&record)
-    start_lifetimes(&record, TtlWrite(keys.head.dot, 0, 0))
+    start_lifetimes(&record, TtlWrite(written, 0, 0))
     return _put_lifetimes(keys, &record)
 
 
