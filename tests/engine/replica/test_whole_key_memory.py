@@ -67,7 +67,8 @@ def bounded_residency(limit):
 
 
 def open_at(path):
-    return everwrite.open(path, "os", background=False, now_ms=NOW_MS, memtable_bytes=4 * MIB, block_cache_bytes=MIB)
+    sizes = {"memtable_bytes": 4 * MIB, "block_cache_bytes": MIB, "log_keep_bytes": 2 * COUNT * NAME_BYTES + 256 * MIB}
+    return everwrite.open(path, "os", background=False, now_ms=NOW_MS, **sizes)
 
 
 @pytest.fixture
