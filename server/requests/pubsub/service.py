@@ -51,6 +51,7 @@ __all__ = ["PubSub"]
 # How long a subscription waits for a node of the region that is connected but does not answer.
 CONFIRM_SECONDS: Final = 1.0
 EXPIRY_SECONDS: Final = 0.02
+PRELOAD_SECONDS: Final = 0.001
 # While a leader's reports cannot reach this node, tracking clients drop their caches at this interval.
 BLIND_SECONDS: Final = 1.0
 _FLUSHES: Final = frozenset(index for index, row in enumerate(TABLE) if "flush" in row.flags)
@@ -329,7 +330,8 @@ class PubSub:
         try:
             while True:
                 busy = self._watches_expiry or self._confirmations
-                self._timer = trio.move_on_after(EXPIRY_SECONDS if busy else math.inf)
+                seconds = PRELOAD_SECONDS if self._events.preload_expiring() else EXPIRY_SECONDS
+                self._timer = trio.move_on_after(seconds if busy else math.inf)
                 with self._timer:
                     await trio.sleep_forever()
                 while self._events.poll_expiry():

@@ -52,6 +52,7 @@ cdef class Events:
     cdef ChangeCursor ttl_changes       # finds the TTLs that arrive behind `expiry_cursor`
     cdef readonly int64_t expired_until_ms      # all expiry times up to this one have been reported
     cdef Buffer expiry_cursor           # the first entry of the expiry index that has not been
+    cdef Buffer preload_cursor          # the first whose key may not be in memory
 
     # The outermost command has ended. Its reply begins at `start`; `changed`: it wrote to the log.
     cdef void settle(self, Connection* c, const Call* call, int level, size_t start, bint changed) noexcept with gil
@@ -81,6 +82,7 @@ cdef class Events:
     cdef void _after_script_command(self, const Call* call, size_t start) noexcept nogil
     cdef void _note_undeclared(self, Slice key) noexcept with gil
     cdef bint _tell_undeclared(self, const Call* script) noexcept with gil
+    cdef bint _preload_expiring(self) noexcept nogil
     cdef void _report_late_ttls(self) noexcept nogil
     cdef void _tell_expired(self, Slice key) noexcept with gil
     cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, set partitions,

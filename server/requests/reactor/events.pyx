@@ -6,13 +6,12 @@ from libc.stdio cimport snprintf
 from libc.string cimport strcmp
 
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport (
-    SPACE_EXPIRY, SPACE_USER, head_context, head_deadline, head_evicted, head_kind, put_expiry_key,
-)
+from everwrite.crdt.state cimport SPACE_USER, head_context, head_deadline, head_evicted, head_kind, put_expiry_key
 from everwrite.keys.changes.change_cursor cimport ChangeCursor
-from everwrite.keys.ttl.expiry cimport expiry_iterator, reap_due
+from everwrite.keys.ttl.expiry cimport expiry_iterator, indexed_expiry, indexed_key, reap_due
 from everwrite.keys.changes.key_changes cimport KEY_EXPIRED, KEY_OWN, KeyChange, changed_key
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.preloading cimport PRELOAD_READS_MAX
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.internal.once_commands cimport is_record
 from everwrite.server.commands.resp.dispatch cimport (
@@ -31,8 +30,9 @@ from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QU
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_u8, slice_equal, slice_of,
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_u8, slice_equal, slice_of,
 )
+from everwrite.util.status cimport Status
 
 import logging
 from collections import deque
@@ -40,7 +40,8 @@ from collections import deque
 cdef enum:
     EXPIRED_KEYS_MAX = 1000     # per call
     DECLARED_KEYS_MAX = 64      # of a script, that a read is compared with; later ones count as undeclared
-    EXPIRY_PREFIX_BYTES = 9     # of an entry of the expiry index: the space and the time
+    PRELOAD_LEAD_MS = 1000      # before a key's expiry
+    PRELOAD_KEYS_MAX = 250      # per call
 
 cdef const char* UNTRACKED = (
     b"ERR the script has run, but its reply is withheld: the keys that it read could not be reported to client "
@@ -151,10 +152,12 @@ cdef class Events:
         self.undeclared = set()
         buffer_init(&self.existed)
         buffer_init(&self.expiry_cursor)
+        buffer_init(&self.preload_cursor)
 
     def __dealloc__(self):
         buffer_free(&self.existed)
         buffer_free(&self.expiry_cursor)
+        buffer_free(&self.preload_cursor)
 
     # -- for the listener
 
@@ -210,6 +213,17 @@ cdef class Events:
             self.store.unlock()
         self.release()
         return self.expired_until_ms < now and self.expiry_cursor.size > 0
+
+    def preload_expiring(self):
+        """Start reading the keys that expire soon, since `report_expired` cannot wait. Returns whether any are left."""
+        cdef bint unfinished
+        if not self.watches_expiry or self.store.errors.closed:
+            return False
+        with nogil:
+            self.store.lock()
+            unfinished = self._preload_expiring()
+            self.store.unlock()
+        return unfinished
 
     def leads(self, bytes key not None):
         """Whether this node is the one in its region that announces what happens to a stored key."""
@@ -498,7 +512,7 @@ cdef class Events:
         self.expiry_cursor.size = 0
         while status > 0:
             stored = self.store.keyspace.lsm.key(it)
-            deadline = _indexed_expiry(stored)
+            deadline = indexed_expiry(stored)
             if deadline == 0 or deadline > now:
                 break
             if looked == EXPIRED_KEYS_MAX:
@@ -506,12 +520,45 @@ cdef class Events:
                 now = deadline - 1
                 break
             looked += 1
-            key = slice_of(stored.data + EXPIRY_PREFIX_BYTES, stored.size - EXPIRY_PREFIX_BYTES)
+            key = indexed_key(stored)
             if not is_record(key) and self._leads(key) and _expires_at(self.store.keyspace, key, deadline):
                 self._tell_expired(key)
             status = self.store.keyspace.lsm.next(it)
         self.store.keyspace.lsm.iterator_free(it)
         self.expired_until_ms = now
+
+    cdef bint _preload_expiring(self) noexcept nogil:
+        cdef int64_t until = self.store.clock.now_ms() + <int64_t>PRELOAD_LEAD_MS
+        cdef Buffer* cursor = &self.preload_cursor
+        cdef LsmIterator* it
+        cdef Slice stored, key
+        cdef int status = 0, looked = 0, reads = 0
+        if self.store.errors.failed or self.store.keyspace.next_deadline > until:
+            return False
+        if cursor.size == 0 or indexed_expiry(buffer_slice(cursor)) <= self.expired_until_ms:
+            cursor.size = 0
+            status = put_expiry_key(cursor, self.expired_until_ms + 1, empty_slice())
+        it = expiry_iterator(self.store.keyspace) if status == 0 else NULL
+        if it == NULL:
+            return False
+        self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
+        self.store.keyspace.lsm.cache.allow_misses(True)
+        status = self.store.keyspace.lsm.seek(it, buffer_slice(cursor))
+        while status > 0 and looked < PRELOAD_KEYS_MAX and reads < PRELOAD_READS_MAX:
+            stored = self.store.keyspace.lsm.key(it)
+            if not 0 < indexed_expiry(stored) <= until:
+                break
+            # A key can need several reads in turn, so the cursor stays at the first one that has missed.
+            if reads == 0:
+                cursor.size = 0
+                put_bytes(cursor, stored.data, stored.size)
+            key = indexed_key(stored)
+            if self._leads(key):
+                reads += self.store.keyspace.load(SPACE_USER, key) == Status.ERR_MISSED
+            looked += 1
+            status = self.store.keyspace.lsm.next(it)
+        self.store.keyspace.lsm.iterator_free(it)
+        return self.store.keyspace.lsm.cache.end_attempt() or looked == PRELOAD_KEYS_MAX
 
     cdef void _report_late_ttls(self) noexcept nogil:
         cdef const KeyChange* change
@@ -541,16 +588,6 @@ cdef class Events:
                 self._enqueue(invalidations, 0, 0, 0, None, True)
         except Exception:
             logger.exception("announcing an expired key failed")
-
-
-cdef int64_t _indexed_expiry(Slice stored) noexcept nogil:
-    """The time in an entry of the expiry index; 0 for any other entry."""
-    cdef int64_t deadline = 0
-    cdef int i
-    if stored.size >= EXPIRY_PREFIX_BYTES and stored.data[0] == SPACE_EXPIRY:
-        for i in range(1, <int>EXPIRY_PREFIX_BYTES):
-            deadline = deadline << 8 | stored.data[i]
-    return deadline
 
 
 cdef bint _expires_at(Keyspace keys, Slice key, int64_t deadline) noexcept nogil:

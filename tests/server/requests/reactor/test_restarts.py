@@ -167,7 +167,7 @@ class Twins:
 
     def __init__(self, stack, path, pack_bytes=0):
         self.disk = ColdDisk()
-        events = "Eg$lshztdnm"  # not `expired`, whose keys are still read on the event loop
+        events = "Eg$lshztdnm"  # not `expired`, whose keys only a running event loop preloads
         self.model = Node(stack, path / "a", 0, pack_bytes, None, events)
         self.cold = Node(stack, path / "b", 0, pack_bytes, self.disk, events)
         self.stalled = []
@@ -321,6 +321,7 @@ async def serve_until(node, is_done):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve_frontend, node.host.frontend)
         nursery.start_soon(node.host.access.run)
+        nursery.start_soon(node.host.pubsub.run)
         await eventually_async(is_done)
         nursery.cancel_scope.cancel()
 
@@ -365,3 +366,18 @@ def test_an_eviction_waits_for_the_device_only_under_a_large_debt(tmp_path, valu
         disk.warm_up()
         assert node.store.key_count() == 1101 - frontend.evictor.evicted_keys
         assert node.store.verify().ok
+
+
+def test_announcing_expired_keys_does_not_wait_for_the_device(tmp_path):
+    rng, disk = Random(0), ColdDisk()
+    with ExitStack() as stack:
+        node = Node(stack, tmp_path, disk=disk, events="Ex")
+        node.run([["set", f"k{n}", rng.randbytes(500), "px", 5000 + rng.randrange(100)] for n in range(600)])
+        node.store.compact()
+        disk.evict()
+        node.store.set_time(node.store.now_ms() + 4500)
+        trio.run(serve_until, node, lambda: disk.misses > 50 and not node.host.frontend.events.preload_expiring())
+        node.store.set_time(node.store.now_ms() + 1000)
+        trio.run(serve_until, node, lambda: node.events.extend(node.subscriber.arrived()) or len(node.events) == 600)
+        assert len(set(node.events)) == 600
+        assert disk.stalls == []
