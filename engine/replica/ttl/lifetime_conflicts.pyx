@@ -452,6 +452,8 @@ cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, Dot ended):
         return None     # its condition has failed, which a repair may hide
     if end.cause == KEY_EVICTION and own.deadline:
         return None     # only a PERSIST prevents an eviction
+    if own.deadline == 0 and _has_end_of(&keys.head, own.dot):
+        return None     # it is no PERSIST: the removal of leftovers has ended it
     # The TTL is that of a later lifetime, or of another value.
     if dot_compare(now.ended, end.ttl) >= 0 or _has_restarted_since(&keys.head, end.ttl):
         return None
@@ -463,6 +465,15 @@ cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, Dot ended):
     repair = begin_extension(keys)
     repair.ttl, repair.deadline, repair.register = own.dot, own.deadline, keys.head.dot
     return repair
+
+
+cdef bint _has_end_of(const Head* head, Dot ttl) noexcept nogil:
+    cdef Reader ends = reader_of(buffer_slice(&head.lifetimes.ends) if head.has_lifetimes else empty_slice())
+    cdef LifetimeEnd end
+    while next_lifetime_end(&ends, &end):
+        if dot_compare(end.ttl, ttl) == 0:
+            return True
+    return False
 
 
 cdef bint _has_restarted_since(const Head* head, Dot ttl) noexcept nogil:

@@ -10,15 +10,17 @@ from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
     IF_FIRST, IF_GREATER, IF_LESS, IF_SET, KIND_FLAG, KIND_MULTI, KIND_STRING, SPACE_USER, Collection, Element, Head,
-    Row, element_decode, head_context, head_deadline, head_find, head_kind, head_write_dot, row_live, rows_find,
+    Row, TtlWrite, element_decode, head_context, head_deadline, head_find, head_kind, head_write_dot, row_live,
+    rows_find,
 )
+from everwrite.crdt.ttl.lifetimes cimport explicit_ttl, is_repaired
 from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
-    Extension, Leftovers, LostTtl, begin_extension, checked, copied, has_own_ttl, load_their_head, outlives,
-    shows_survivors,
+    Extension, Leftovers, LostTtl, begin_extension, checked, copied, has_own_ttl, is_own, load_their_head,
+    outlives, shows_survivors,
 )
 from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
@@ -56,7 +58,7 @@ cdef int merge_unrecorded(ExpiryConflicts conflicts, const Change* change) noexc
         if _state_missed_ttl(conflicts.keys, change, &ended):
             return _merge_extended(conflicts, change, ended)
     elif _ended_by(change, &ended):
-        if conflicts.watching or (has_own_ttl(conflicts.keys) and outlives(&conflicts.keys.head, ended)):
+        if conflicts.watching or _has_extended(conflicts.keys, ended):
             return _merge_extended(conflicts, change, ended)
     elif conflicts.watching and conflicts.forget_removed(change, False) < 0:
         return Status.ERR_FAILED
@@ -106,10 +108,11 @@ cdef int _merge_extended(ExpiryConflicts conflicts, const Change* change, Dot en
     try:
         repair = conflicts.find_extension()
         if repair is None or repair.is_replaced(keys) or not (state or dot_compare(ended, repair.ttl) < 0):
-            newer = state or outlives(&keys.head, ended)
-            if not (newer and has_own_ttl(keys) and head_kind(&keys.head)):
+            if not ((state or _has_extended(keys, ended)) and head_kind(&keys.head)):
                 return merge_change(keys, change)
             repair = begin_extension(keys)
+            if not has_own_ttl(keys):
+                repair.ttl = _own_repaired_ttl(keys)
             # If the lifetime has ended here, too, only the TTL is at stake.
             restores = state or not _includes_end(&keys.head, ended)
         before = repair.copy_entries(keys) if restores and not TRAITS[repair.kind].rights else {}
@@ -196,6 +199,20 @@ cdef int _queue_leftovers(ExpiryConflicts conflicts, Dot ended) noexcept with gi
 # ---- detection ----
 
 
+cdef Dot _own_repaired_ttl(Keyspace keys) noexcept nogil:
+    """This store's write of the TTL that a repair has repeated; timestamp 0 if there is none."""
+    cdef TtlWrite write = explicit_ttl(&keys.head)
+    if is_repaired(&keys.head) and is_own(keys, write.dot.origin) and write.deadline == head_deadline(&keys.head):
+        return write.dot
+    return Dot(0, 0)
+
+
+cdef bint _has_extended(Keyspace keys, Dot ended) noexcept nogil:
+    if has_own_ttl(keys):
+        return outlives(&keys.head, ended)
+    return dot_compare(_own_repaired_ttl(keys), ended) > 0
+
+
 cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:
     """Whether a delta ends a lifetime; *ended is the update that had set its TTL."""
     cdef Reader r = reader_of(change.parts)
@@ -279,9 +296,9 @@ cdef bint _state_missed_ttl(Keyspace keys, const Change* change, Dot* floor) noe
     floor. *floor is the newest floor that is new here.
     """
     cdef const Head* theirs = &keys.theirs
-    cdef Dot ttl = ttl_setter(&keys.head)
+    cdef Dot ttl = ttl_setter(&keys.head) if has_own_ttl(keys) else _own_repaired_ttl(keys)
     cdef size_t i
-    if not has_own_ttl(keys) or not load_their_head(keys, change) or not theirs.has_expiry:
+    if ttl.timestamp == 0 or not load_their_head(keys, change) or not theirs.has_expiry:
         return False
     if theirs.has_register and keys.key_context(theirs.dot.origin) < theirs.dot.timestamp:
         return False

@@ -12,7 +12,15 @@ from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old
 from everwrite.storage import manifest
 from tests.support.compiled import patch_compiled
 from tests.support.small_parts import use_small_parts
-from tests.support.stores import collect_garbage, exchange, join_state, open_store, replayed, send_changes
+from tests.support.stores import (
+    collect_garbage,
+    exchange,
+    join_state,
+    open_store,
+    replayed,
+    send_changes,
+    stream_changes,
+)
 
 KEY = b"k"
 STATE = b"\x02" + KEY
@@ -53,6 +61,25 @@ def test_an_extension_restores_what_the_key_held_at_its_end(deliver):
     a.repair_expiry(wait=False)
     assert set(a.set(KEY)) == {b"stays", b"added", b"new"}
     assert replayed(a).digest() == a.digest()
+
+
+@pytest.mark.parametrize("deliver", [stream_changes, resync])
+def test_an_end_without_a_record_is_repaired_after_another_store_has_repaired_the_ttl(deliver):
+    survivor, extender, ender = stores = sharing(3)
+    with open_store(4, now_ms=NOW_MS, pack_bytes=0) as unrecorded:
+        exchange(unrecorded, *stores)
+        at(1, *stores)
+        extender.expire(KEY, 1000)
+        survivor.set(KEY).add(b"survivor")
+        at(20, unrecorded, *stores)
+        unrecorded.set(KEY).add(b"unrecorded")
+        at(21, unrecorded, *stores)
+        ender.set(KEY).add(b"new")
+        for sender, receiver in ((extender, survivor), (ender, survivor), (survivor, extender)):
+            stream_changes(sender, receiver)
+        deliver(unrecorded, extender)
+        collect_garbage(unrecorded, *stores)
+    assert set(extender.set(KEY)) == {b"old", b"survivor", b"unrecorded", b"new"}
 
 
 @pytest.mark.parametrize("deliver", [send_changes, resync])
