@@ -30,6 +30,7 @@ from everwrite.util.status cimport Status
 
 cdef enum:
     CONNECTED_STATE_BYTES_MAX = 256 << 10
+    SEARCHED_ELEMENTS_MAX = 1_000_000       # for unstable ones, within one write
     LAG_MS = 5000       # updates normally become stable sooner
 
 
@@ -269,13 +270,15 @@ cdef bint _may_have_unstable_elements(Keyspace keys, int kind) noexcept nogil:
 cdef int _put_unstable_elements(Keyspace keys, Buffer* into, size_t size_max) noexcept nogil:
     """Of a key that is too large to be kept whole: the first of the elements that other replicas may lack."""
     cdef int kind = KIND_BITS if head_kind(&keys.head) == KIND_STRING else head_kind(&keys.head)
-    cdef size_t fitting = 0
+    cdef size_t fitting = 0, searched = 0
     cdef Walk walk
     cdef Slice name
     if TRAITS[kind].whole or not _may_have_unstable_elements(keys, kind):
         return Status.OK
     cdef int status = keys.walk_elements(kind, &walk)
     while status >= 0 and into.size == fitting and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        if (searched := searched + 1) > SEARCHED_ELEMENTS_MAX:
+            break
         status = walk_element(&walk, keys.lsm, &keys.their_element)
         if status >= 0 and _has_unstable_write(&keys.their_element, keys.key_horizon()):
             status = _put_element_state(keys, kind, name, &keys.their_element, into)

@@ -206,3 +206,16 @@ def test_a_huge_state_is_not_sent_while_the_replicas_are_in_contact():
     at(11, a, b)
     b.set(KEY).add(b"new")
     assert sum(map(len, b.changes(a.applied))) + len(b.key_state(STATE)) < 2000
+
+
+@pytest.mark.soak
+def test_the_search_for_unstable_elements_is_bounded():
+    a, b = sharing(2, [b"member"])
+    for first in range(0, 1_000_000, 10_000):
+        b.set(KEY).add(*(b"m%030d" % number for number in range(first, first + 10_000)))
+    collect_garbage(a, b)
+    b.set(KEY).add(b"a first member", b"z last member")
+    at(11, a, b)
+    b.set(KEY).add(b"new")
+    state = b.key_state(STATE)
+    assert (b"a first member" in state, b"z last member" in state) == (True, False)
