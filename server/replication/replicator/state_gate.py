@@ -34,6 +34,8 @@ UNAVAILABLE_SECONDS: Final = 15.0
 UNAVAILABLE_SHARDED_SECONDS: Final = 0.75
 # A stall is forgotten when nothing has waited for it this long.
 FORGET_SECONDS: Final = 5.0
+# A quorum read waits for a log of its own region that lags by less.
+NEIGHBOUR_LAG_SECONDS_MAX: Final = 0.5
 
 WithStates = Answer | Reconcile | Reconciling
 
@@ -119,18 +121,28 @@ class StateGate:
         self._deferred = {key: messages for key, messages in self._deferred.items() if key[0] is not link}
 
     def _is_ready(self, now: float, link: Receiver | Sender, message: WithStates) -> bool:
-        positions = message.transactions
-        if not self.enabled or lack_of(self._store.applied, positions) is None:
+        positions, applied = message.transactions, self._store.applied
+        if lack_of(applied, positions) is None:
             return True
         if isinstance(message, Reconciling) and self._reconciliations.joins_ahead(message):
             return True
         if isinstance(message, Answer) and isinstance(link, Receiver):
             if not self._region.awaits(link, message):
                 return True  # to be dropped
-            # The leader orders this region's own transactions, and a takeover must not wait for a dead node's log.
+            if any(applied.get(origin, 0) < positions.get(origin, 0) for origin in self._prompt_neighbours(now)):
+                return False
             names, own = origin_names(self._store), self._membership.identity.region
             positions = {o: at for o, at in positions.items() if o not in names or names[o][0] != own}
         return self.admits(now, positions)
+
+    def _prompt_neighbours(self, now: float) -> Iterator[int]:
+        """The origins of this region whose logs arrive promptly. No command may wait for a dead node or a backlog."""
+        for peer in self._membership.members():
+            link = peer.receiver
+            if link is None or link.session.hello is None or not self._region.is_alive(now, peer):
+                continue
+            if link.lag_seconds() < NEIGHBOUR_LAG_SECONDS_MAX:
+                yield link.session.hello.origin
 
     def _stalls_of(self, now: float, positions: Mapping[int, int]) -> dict[int, _Stall]:
         """The origins that this node lacks, each with the time since which its position is unchanged."""

@@ -604,3 +604,33 @@ def test_a_sender_that_refuses_backfills_is_not_blocked_for_good(monkeypatch) ->
         node.call("local_write")
         bank.reaches(region, node, 3.0)
     assert (c.db[b"k"], c.count("dependency_waivers"), b.count("backfills")) == (b"b0", 1, 0)
+
+
+@pytest.mark.parametrize("sizes", [(3,), pytest.param((3, 1), marks=pytest.mark.slow)])
+def test_a_quorum_read_waits_for_a_transaction_of_its_own_region(sizes: tuple[int, ...]) -> None:
+    bank = Bank(*sizes)
+    writer, reader, holder = bank.of("a")
+    bank.delays[frozenset((writer.name, reader.name))] = 0.1
+    writer.transfer(b"x", b"y", 10)
+    bank.run_until(lambda: holder.balances()[0] == -10, seconds=0.05)
+    question = reader.db.question([b"x"])
+    reader.perform(reader.replicator.ask(bank.now, question, 1, bank.now + 5.0, (holder.identity.node,))[1])
+    bank.run_until(lambda: reader.count("answers") == 1, seconds=0.2)
+    assert reader.balances()[:2] == [-10, 10]
+
+
+@pytest.mark.parametrize("sizes", [(3,), pytest.param((3, 1), marks=pytest.mark.slow)])
+def test_a_quorum_read_does_not_wait_for_the_backlog_of_a_live_neighbour(sizes: tuple[int, ...]) -> None:
+    bank = Bank(*sizes)
+    writer, reader, holder = bank.of("a")
+    [link] = [peer.sender for peer in writer.replicator.peers if peer.node == reader.identity.node]
+    link.unacked_bytes += link.settings.window_bytes  # heartbeats pass a full window
+    with writer.db.batch() as batch:
+        batch.put(b"first", b"1")
+        batch.put(b"second", b"2")
+    writer.call("local_write")
+    bank.run_until(lambda: b"first" in holder.db, seconds=0.05)
+    question = reader.db.question([b"first"])
+    reader.perform(reader.replicator.ask(bank.now, question, 1, bank.now + 5.0, (holder.identity.node,))[1])
+    bank.run_until(lambda: reader.count("answers") == 1, seconds=1.0)
+    assert (b"first" in reader.db, b"second" in reader.db) == (True, False)
