@@ -40,7 +40,7 @@ from everwrite.errors import (
 from everwrite.replica.identity import PeerAnswers
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
-from everwrite.server.common.process.descriptors import raise_descriptor_limit
+from everwrite.server.common.process.descriptors import grow_descriptor_table, raise_descriptor_limit
 from everwrite.server.common.process.name_lookups import NameLookups
 from everwrite.server.common.process.ports import close_all, listen, listen_unix, trio_listeners
 from everwrite.server.common.settings.config import NodeConfig
@@ -492,7 +492,7 @@ async def run_node(
     reused an origin, `PortInUseError`, `ConfigError` for certificates or another node's directory, and `StorageError`
     when the store fails later on.
     """
-    raise_descriptor_limit()
+    grow_descriptor_table(raise_descriptor_limit())
     trio.socket.set_custom_hostname_resolver(NameLookups())
     refuse_newer_state_files(config.data)
     owner = OwnerFile(config)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import fcntl
 import logging
+import os
 import resource
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
-__all__ = ["ClientBudget", "client_budget", "raise_descriptor_limit"]
+__all__ = ["ClientBudget", "client_budget", "grow_descriptor_table", "raise_descriptor_limit"]
 
 logger = logging.getLogger("everwrite.node")
 
@@ -26,6 +29,8 @@ PEER_RESERVE: Final = 6
 PEERS_ASSUMED: Final = 16
 # HTTP connections over the limit, which are told so or served a health check.
 HTTP_OVERFLOW: Final = 64
+# Room for all of the above, in 128 KiB of the kernel's memory.
+TABLE_DESCRIPTORS: Final = 16384
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +53,15 @@ def raise_descriptor_limit() -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             return wanted
     return soft
+
+
+def grow_descriptor_table(limit: int) -> None:
+    """Size the kernel's table of descriptors once, before clients connect.
+
+    Linux doubles it on demand. In a process with threads, each doubling blocks `accept` for 10 ms or more.
+    """
+    with suppress(OSError), Path(os.devnull).open("rb") as file:
+        os.close(fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, min(limit, TABLE_DESCRIPTORS) - 1))
 
 
 def client_budget(limit: int, *, peers: int, other: int = 0) -> ClientBudget:

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import re
 import resource
+from pathlib import Path
 
 import pytest
 
-from everwrite.server.common.process.descriptors import STORAGE_RESERVE, client_budget, raise_descriptor_limit
+from everwrite.server.common.process.descriptors import (
+    STORAGE_RESERVE,
+    TABLE_DESCRIPTORS,
+    client_budget,
+    grow_descriptor_table,
+    raise_descriptor_limit,
+)
 from tests.support import ROOT
 
 
@@ -40,3 +47,11 @@ def test_the_soft_limit_is_raised(monkeypatch: pytest.MonkeyPatch, soft: int, ha
     monkeypatch.setattr(resource, "setrlimit", lambda _kind, pair: limits.append(pair))
     assert raise_descriptor_limit() == raised
     assert limits[-1] == (raised, hard)
+
+
+@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="only Linux shows the table's size")
+def test_the_table_of_descriptors_is_grown_ahead() -> None:
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    grow_descriptor_table(limit)
+    [size] = re.findall(r"FDSize:\s+(\d+)", Path("/proc/self/status").read_text(encoding="ascii"))
+    assert int(size) >= min(limit, TABLE_DESCRIPTORS)
