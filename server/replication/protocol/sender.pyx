@@ -46,6 +46,7 @@ PULL_WAIT_SECONDS_MAX = 30.0  # for a commit or a table repair
 PULL_REPAIR_POLL_SECONDS = 0.1
 EVERY_PARTITION = b"\xff"
 SAVE_POLL_SECONDS = 0.01
+FIRST_RESYNC_WINDOW_BYTES = 64 << 10
 
 cdef enum:
     # What has come of a batch is lost with its connection: one that takes longer than this is followed by smaller ones.
@@ -83,6 +84,18 @@ cdef double _next_flush_at(Sender link) except? -1:
     if _is_spaced(link):
         return (floor(link._flushed_at / interval + 0.001) + 1) * interval
     return link._flushed_at + interval
+
+
+cdef bint _resync_awaits_acks(Sender link) except -1:
+    """Slow start: a resync to another region has no more batches in flight than the receiver has acknowledged.
+
+    Several start at once. The receiver stops all but one by withholding acknowledgements, and each of its replicas
+    still has to join what is in flight.
+    """
+    if link.near_node is not None or link.unacked_bytes < <int64_t>FIRST_RESYNC_WINDOW_BYTES:
+        return False
+    cursor = link._transfers.resync
+    return cursor is not None and cursor.id != 0 and 2 * len(link._unacked) > cursor.position.batch
 
 
 @cython.final
@@ -331,7 +344,7 @@ cdef class Sender:
     cdef list _flush_one(self, double now):
         cdef const Limits* limits = &self._limits
         self.flush_at = INFINITY
-        if self.unacked_bytes >= limits.window_bytes:
+        if self.unacked_bytes >= limits.window_bytes or (self._resync is not None and _resync_awaits_acks(self)):
             return []
         if self._paced_until > now or self._throttled_until > now:
             self.flush_at = max(self._paced_until, self._throttled_until)

@@ -65,8 +65,8 @@ class StoreNode(Node):
 class Regions(Network):
     """Regions a, b and so on with three nodes each, after a partition of b that has outlasted the others' logs."""
 
-    def __init__(self, regions="ab", **options):
-        super().__init__(settings=ReplicationSettings(window_bytes=2000), **options)
+    def __init__(self, regions="ab", window_bytes=2000, **options):
+        super().__init__(settings=ReplicationSettings(window_bytes=window_bytes), **options)
         names = [f"{region}{number}" for region in regions for number in range(3)]
         self.region_of = {name: name[0] for name in names}
         self.ring_setup = self.setup
@@ -136,6 +136,15 @@ def test_the_replicas_replay_one_resync_between_local_writes(regions):
     cluster.run(TURN_SECONDS + 1)
     assert not any(node.is_resyncing() for node in cluster.b)
     assert all(node.db.user_changes < 1.5 * KEYS for node in cluster.b), "the other resyncs have waited"
+
+
+def test_a_resync_without_the_turn_sends_far_less_than_its_window(monkeypatch):
+    patch_compiled(monkeypatch, "everwrite.server.replication.protocol.sender.FIRST_RESYNC_WINDOW_BYTES", 100)
+    cluster = Regions(window_bytes=1 << 20)
+    cluster.return_until(KEYS)
+    cluster.converge()
+    assert sum(node.resyncs_sent("b") for node in cluster.others) > 1
+    assert max(node.db.user_changes for node in cluster.b) < 1.5 * KEYS
 
 
 def test_without_records_the_gateway_resyncs_its_replicas(monkeypatch):
