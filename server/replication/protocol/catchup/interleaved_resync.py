@@ -1,7 +1,8 @@
 """A resync within a region that does not interrupt the log which commits depend on. Sans-I/O.
 
-A node that has learned other stores' updates as states can pass them on only as states. Its neighbours still need the
-leader's log for every commit, so that log keeps streaming, and the states go between its batches.
+A node can pass on other stores' updates only as states if it has cut them from its log, or has got them without state
+records; that happens at any cluster version. Its neighbours still need the leader's log for every commit, so that log
+keeps streaming, and the states go between its batches.
 """
 
 from __future__ import annotations
