@@ -2,8 +2,8 @@
 
     python -m bench.cluster.returning --megabytes 1000
 
-Two regions of three nodes, with the defaults. One region takes the changes while the other is stopped, and stops in
-turn; for a resync it cuts its log first. The other region then serves a fixed rate, alone and while the changes arrive.
+Two regions of three nodes, with the defaults. One region takes the changes while the other is stopped. For a resync it
+cuts its log, and then it is suspended. The other region serves a fixed rate, alone and while the changes arrive.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from bench.harness.processes import environment
 from tests.cluster.processes import Node, Region
 
 WAYS = ("replay", "resync")
-SLICE_SECONDS, QUIET_SECONDS, RETURN_SECONDS_MAX = 0.25, 5.0, 3600.0
+SLICE_SECONDS, RETURN_SECONDS_MAX = 0.25, 3600.0
 
 
 class Result(NamedTuple):
@@ -74,8 +74,8 @@ def serve(port: int, workload: Workload, seconds: float) -> tuple[np.ndarray, in
     return latencies, sum(each.errors + each.unanswered for each in results)
 
 
-def measure(folder: Path, way: str, clients: Workload, changes: Workload) -> Result:
-    """One return. It lasts from the first key at any node to the last key at every node."""
+def measure(folder: Path, way: str, clients: Workload, changes: Workload, quiet_seconds: float) -> Result:
+    """One return. It lasts until every node has the last key."""
     with ExitStack() as stack:
         near = Region(folder, 3, name="near")
         far = Region(folder, 3, name="far", beside=[near])
@@ -88,18 +88,17 @@ def measure(folder: Path, way: str, clients: Workload, changes: Workload) -> Res
         for node in far.nodes if way == "resync" else ():
             with node.client() as client:
                 client.execute_command("EW.COMPACT", "TRUNCATE")
-        stop(far)
+        # Not stopped: the start of three nodes would take the CPU from the clients' region as the changes arrive.
+        for node in far.nodes:
+            node.process.suspend()
         launch(near)
         port = leader_first(near)[0].redis_port
-        quiet, errors = serve(port, clients, QUIET_SECONDS)
+        quiet, errors = serve(port, clients, quiet_seconds)
         for node in far.nodes:
-            node.launch()
-        deadline, busy = time.monotonic() + RETURN_SECONDS_MAX, []
-        while not any(holds(node, 0) for node in near.nodes) and time.monotonic() < deadline:
-            time.sleep(0.02)
-        began, cpu_before = time.monotonic(), cpu_seconds(near, far)
+            node.process.resume()
+        began, cpu_before, busy = time.monotonic(), cpu_seconds(near, far), []
         while not (busy and all(holds(node, changes.keys - 1) for node in near.nodes)):
-            if time.monotonic() > deadline:
+            if time.monotonic() > began + RETURN_SECONDS_MAX:
                 raise TimeoutError(f"the changes have not arrived by {way}")
             latencies, failed = serve(port, clients, SLICE_SECONDS)
             busy.append(latencies)
@@ -117,6 +116,7 @@ def main() -> None:
     parser.add_argument("--ways", type=some_of(WAYS), default=list(WAYS))
     parser.add_argument("--gets", type=int, default=1000, help="per second")
     parser.add_argument("--sets", type=int, default=500, help="per second")
+    parser.add_argument("--quiet-seconds", type=float, default=30, help="so long that no single stall decides the p99")
     arguments = parser.parse_args()
     clients = Workload(arguments.gets, arguments.sets, 10_000, 100)
     changes = Workload(0, 0, round(arguments.megabytes * 1e6 / arguments.value_bytes), arguments.value_bytes)
@@ -125,7 +125,7 @@ def main() -> None:
     print("|---|---|---|---|---|---|---|")
     for way in arguments.ways:
         with tempfile.TemporaryDirectory() as folder:
-            seconds, cpu, quiet, busy, errors = measure(Path(folder), way, clients, changes)
+            seconds, cpu, quiet, busy, errors = measure(Path(folder), way, clients, changes, arguments.quiet_seconds)
         latencies = f"{np.percentile(quiet, 99):.1f} | {np.percentile(busy, 99):.1f} | {busy.max():.0f}"
         print(f"| {way} | {seconds:.1f} | {cpu:.1f} | {latencies} | {errors} |", flush=True)
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import cache
 
 import hiredis
 import numpy as np
@@ -86,12 +87,18 @@ class _Connection:
                 self.waiting.popleft()
 
 
+@cache
+def _noise() -> bytes:
+    """Made once, because that takes CPU time from the server under test."""
+    return random.randbytes(RANDOM_BYTES)
+
+
 class Requests:
     """Encodes the commands of a workload."""
 
     def __init__(self, workload: Workload) -> None:
         self._keys, self._size = workload.keys, workload.value_bytes
-        self._noise = random.randbytes(RANDOM_BYTES)
+        self._noise = _noise()
         self._ttl_seconds = workload.ttl_seconds
 
     def get(self) -> bytes:
