@@ -125,6 +125,8 @@ class Agreement:
         self._left = 0
         self._left_at = 0.0
         self._lagging_since = math.inf
+        # One pass of a recovery may be void: it has dropped a region whose backlog may yet end soon.
+        self._is_void = self._has_voided = False
 
     def look(self, now: float, *, awaited: bool, level: bool, lagging: Collection[str] = ()) -> bool:
         """See to the comparison; whether it is yet to end.
@@ -135,19 +137,23 @@ class Agreement:
         if awaited != self._awaited:
             self._awaited = self._owed = awaited
             self._begun, self._passes, self._left_at, self._lagging_since = False, 0, now, math.inf
+            self._is_void = self._has_voided = False
         if not self._owed:
             return False
         comparison = self._comparison
         self._lagging_since = min(self._lagging_since, now) if lagging else math.inf
         stays_behind = now >= self._lagging_since + LAGGING_SECONDS
-        if stays_behind and self._begun:
+        if lagging and self._begun and (stays_behind or self._is_void or not self._has_voided):
             comparison.leave_out(lagging)  # its first reports came from nodes that did not know of the backlog yet
+            if not self._has_voided:
+                self._is_void = self._has_voided = not stays_behind
         if comparison.left != self._left or not (level or self._begun):
             self._left, self._left_at = comparison.left, now
         if self._begun and (result := comparison.result()) is not None:
             # Neighbours that were compared first have yet to get what has come from the others.
             again = bool(comparison.broken_off()) or (self._passes == 1 and result[1] > 0)
-            self._begun, self._owed = False, again
+            self._passes -= self._is_void
+            self._begun, self._owed, self._is_void = False, again or self._is_void, False
         elif now - self._left_at >= PATIENCE_SECONDS or (not self._begun and self._passes >= PASSES_MAX):
             logger.warning(
                 "anti-entropy did not finish, and the region recovers without it; "

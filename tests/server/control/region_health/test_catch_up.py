@@ -149,14 +149,20 @@ def test_a_region_with_a_backlog_is_awaited_briefly_and_then_left_out(lagging: t
     assert (comparison.begun, comparison.left_out) == (1, lagging)
 
 
-def test_a_backlog_that_is_reported_late_leaves_a_running_comparison() -> None:
+def test_a_backlog_that_is_reported_late_voids_one_comparison_and_leaves_the_next_if_it_stays() -> None:
     node, comparison = agreement()
     node.look(0, awaited=True, level=True)
+    node.look(0.5, awaited=True, level=True, lagging=("eu",))
+    assert comparison.left_out == ("eu",)
+    comparison.running = False
+    assert all(node.look(at, awaited=True, level=True) for at in (0.6, 0.7))
     for at, lagging in (1, ("eu",)), (2, ()), (3, ("eu",)), (2 + LAGGING_SECONDS, ("eu",)):
         node.look(at, awaited=True, level=True, lagging=lagging)
-    assert comparison.left_out == ()
+    assert (comparison.begun, comparison.left_out) == (2, ())
     node.look(3 + LAGGING_SECONDS, awaited=True, level=True, lagging=("eu",))
-    assert (comparison.begun, comparison.left_out) == (1, ("eu",))
+    assert (comparison.begun, comparison.left_out) == (2, ("eu",))
+    comparison.running = False
+    assert not node.look(4 + LAGGING_SECONDS, awaited=True, level=True, lagging=("eu",))
 
 
 def test_a_comparison_is_waited_for_as_long_as_it_gets_on() -> None:
