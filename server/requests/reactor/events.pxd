@@ -36,6 +36,7 @@ cdef class Events:
     # Observation of handlers:
     cdef CallFrame frame                # its `call` has the hooks
     cdef uint8_t watched[COMMANDS_MAX]
+    cdef uint8_t sources[COMMANDS_MAX]  # bit n: the row only reads the keys of its specification n
     cdef Buffer existed                 # a byte for each key of the observed command
     cdef uint64_t timestamp_before
     cdef uint64_t misses_before

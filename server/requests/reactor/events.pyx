@@ -37,6 +37,8 @@ from everwrite.util.status cimport Status
 import logging
 from collections import deque
 
+from everwrite.server.commands.handlers.command_table import TABLE
+
 cdef enum:
     EXPIRED_KEYS_MAX = 1000     # per call
     DECLARED_KEYS_MAX = 64      # of a script, that a read is compared with; later ones count as undeclared
@@ -186,6 +188,8 @@ cdef class Events:
         for index in range(COMMANDS_MAX):
             self.watched[index] = index in indexes
             self.scripts[index] = index in scripts
+        for index in indexes:
+            self.sources[index] = sum(("RO" in spec.flags.split()) << at for at, spec in enumerate(TABLE[index].keys))
         self.frame.call.observer = <void*>self
         self.frame.call.prepare = self.frame.call.observe = NULL
         if indexes or scripts:
@@ -431,11 +435,15 @@ cdef class Events:
 
     cdef void _tell_command(self, Call* call, size_t start) noexcept with gil:
         cdef KeyWalk walk = keys_begin(call.command, call.args, call.count)
+        cdef bint existed, is_source
         cdef size_t i
         try:
             keys = []
             while keys_next(&walk) and walk.position and walk.found <= self.existed.size:
-                keys.append((slice_bytes(walk.key), self.existed.data[walk.found - 1] != 0, self._exists(walk.key)))
+                existed = self.existed.data[walk.found - 1] != 0
+                # A second lookup can need another block, and the command can no longer be restarted.
+                is_source = self.sources[call.command.index] >> (walk.spec - 1) & 1
+                keys.append((slice_bytes(walk.key), existed, existed if is_source else self._exists(walk.key)))
             words = []
             for i in range(call.count):
                 words.append(slice_bytes(call.args[i]))
