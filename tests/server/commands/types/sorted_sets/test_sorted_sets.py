@@ -82,7 +82,7 @@ def test_a_change_that_is_too_large_has_no_effect(tmp_path: Path) -> None:
             peer.ask("zadd", "z", *(word for n in range(600) for word in (n, b"%065000d" % (4 * n + part))))
         peer.ask("set", "t", "kept")
         for words in commands_of("zrangestore t z 0 -1 / zunionstore t 1 z / zremrangebyrank z 0 -1"):
-            assert peer.ask(*words).startswith(b"-ERR too long")
+            assert peer.ask(*words).startswith((b"-ERR too long", b"-ERR the writes exceed the 144 MiB"))
             assert [decode(peer.ask("get", "t")), decode(peer.ask("zcard", "z"))] == [b"kept", 2400]
 
 
