@@ -373,8 +373,8 @@ cdef TtlWrite wanted_ttl(Keyspace keys, TtlWrite held) noexcept nogil:
     # Another store's repair is corrected by its writer, except for a SET that the record lacks.
     if dot_compare(kept.dot, held.dot) == 0 and is_unlisted_ttl(head, held):
         return wanted
-    # Nor does it end a lifetime that this store has started without a TTL, whichever of the two repairs comes first.
-    if has_expired and is_own(keys, wanted.dot.origin) and dot_compare(wanted.dot, restart) == 0:
+    # Nor does it end a lifetime that has started without a TTL, whichever of the two repairs comes first.
+    if has_expired and dot_compare(wanted.dot, restart) == 0:
         return wanted
     # If only that store's survivors have no TTL, they get this one.
     if wanted.deadline and head_deadline(head) == 0 and dot_compare(wanted.dot, newest_reset(head)) < 0:

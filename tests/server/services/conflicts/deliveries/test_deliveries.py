@@ -250,3 +250,12 @@ def test_a_replacement_outlives_the_ttl_of_the_value_that_it_replaced(tmp_path, 
     ]
     for shown in outcomes(tmp_path, histories, way, finalized=finalized):
         assert b"new" in shown[-1]
+
+
+@every_way
+def test_a_repair_that_arrives_expired_spares_a_region_that_never_had_its_ttl(tmp_path, way):
+    refill = "del k / incrby k @0"
+    text = f"incrby k @0 / pexpire k 1000000; 0:C({refill}) 1:A(incrby k @0 / pexpire k 25000) 2:B({refill})"
+    schedule = SCHEDULES["three regions of which two meet twice"]
+    ((*_, last),) = outcomes(tmp_path, [History.parse("counter", text)], way, *schedule)
+    assert last.startswith(b"+string")
