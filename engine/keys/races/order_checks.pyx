@@ -175,6 +175,15 @@ cdef void note_ttl_repair(Keyspace keys) noexcept nogil:
         keys.assumptions.put(Effect.REPAIRED_AFTER, key_cell(keys.loaded_key()), _last_client_update(keys))
 
 
+cdef bint _has_own_unseen_ttl(Keyspace keys, uint64_t before) noexcept nogil:
+    """Whether this store has set a TTL before that timestamp which no reset has seen. A newer write may hide it."""
+    cdef TtlWrite write
+    for write in keys.head.lifetimes.unseen.writes[: keys.head.lifetimes.unseen.count]:
+        if write.deadline and write.dot.origin == keys.own_origin and write.dot.timestamp < before:
+            return True
+    return False
+
+
 cdef int _check_surviving_ttl(
     Keyspace keys, const Change* change, const Effects* effects, TtlWrite before
 ) noexcept nogil:
@@ -186,8 +195,8 @@ cdef int _check_surviving_ttl(
     if effects.overwrites and head_kind(&keys.head) == KIND_MULTI:
         return ASSUMED_TTL * (is_own and before.deadline != 0 and deadline == 0)
     # The delete that the SET follows had missed the TTL.
-    if effects.overwrites and before.deadline and keys.head.has_lifetimes:
-        if before.dot.timestamp < effects.over == keys.head.lifetimes.reset.dot.timestamp:
+    if effects.overwrites and keys.head.has_lifetimes and effects.over == keys.head.lifetimes.reset.dot.timestamp:
+        if (before.deadline and before.dot.timestamp < effects.over) or _has_own_unseen_ttl(keys, effects.over):
             return ASSUMED_TTL
     if effects.overwrites:
         return ASSUMED_TTL * (0 < before.deadline <= <int64_t>(change.dot.timestamp >> 16) or (
