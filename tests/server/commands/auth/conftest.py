@@ -71,7 +71,8 @@ def running(folder, **settings):
         try:
             yield server
         finally:
-            server.call(scope.cancel)
+            if not future.done():
+                server.call(scope.cancel)
             future.result()
 
 

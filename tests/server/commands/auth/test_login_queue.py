@@ -1,5 +1,6 @@
 """Wrong passwords do not keep right ones from their check. Time is virtual, and a hash takes 50 ms."""
 
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,11 @@ class Node:
 
 @pytest.fixture
 def node(monkeypatch, autojump_clock):
-    async def slowly(function, *arguments, limiter):
+    run_sync, thread = trio.to_thread.run_sync, threading.current_thread()
+
+    async def slowly(function, *arguments, **options):
+        if threading.current_thread() is not thread:
+            return await run_sync(function, *arguments, **options)  # the package's node, which runs meanwhile
         await trio.sleep(HASH_SECONDS)
         return function(*arguments)
 
