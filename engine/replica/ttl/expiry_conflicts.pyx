@@ -122,11 +122,13 @@ cdef class ExpiryConflicts:
         cdef Extension repair
         try:
             repair = self.find_extension()
-            if repair is None or TRAITS[repair.kind].joined:
+            if repair is None:
                 return Status.OK
             while part_next(&r, &part) == 1:
                 if part.tag != PART_ELEMENT or part.kind != repair.kind or part.flags & ELEMENT_TOTAL:
                     continue
+                if TRAITS[part.kind].joined and (part.flags or not part.dot_count):
+                    continue    # only a removal supersedes such an element
                 if only_ended and not _names_missing_write(self.keys, &part):
                     continue
                 repair.content.discard(copied(part.name))

@@ -259,3 +259,14 @@ def test_a_repair_that_arrives_expired_spares_a_region_that_never_had_its_ttl(tm
     schedule = SCHEDULES["three regions of which two meet twice"]
     ((*_, last),) = outcomes(tmp_path, [History.parse("counter", text)], way, *schedule)
     assert last.startswith(b"+string")
+
+
+@every_way
+def test_an_extension_restores_no_entry_that_a_third_region_has_trimmed(tmp_path, way):
+    text = (
+        "xadd k * f old; 1:A(del k / xadd k * f trimmed) 2:B([del k / xadd k * f kept / pexpire k 25000])"
+        " 3:A(xtrim k maxlen 1) 4:C(xadd k * f 3 / pexpire k 25000) 5:B(xadd k * f new)"
+    )
+    schedule = SCHEDULES["three regions of which two meet twice"]
+    ((shown, *_),) = outcomes(tmp_path, [History.parse("stream", text)], way, *schedule)
+    assert (b"kept" in shown, b"trimmed" in shown) == (True, False)
