@@ -12,15 +12,15 @@ from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS, element_counts
 from everwrite.crdt.state cimport (
     BITS_WORD, DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SHOWN_BYTES, Element,
-    Head, Row, TtlWrite, element_add_dot, element_decode, element_encode, element_live, head_count, head_deadline,
-    head_decode, head_kind, head_write_dot, row_live, rows_find, rows_sum, show, wide_t,
+    Head, Row, TtlWrite, UnseenTtls, element_add_dot, element_decode, element_encode, element_live, head_count,
+    head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find, rows_sum, show, wide_t,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
     explicit_ttl, has_passed, is_repaired, is_unlisted_ttl, is_unseen_ttl, newest_reset, no_ttl_write, ttl_after_resets,
     ttl_of_survivors,
 )
-from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
+from everwrite.crdt.ttl.ttl_writes cimport deadline_of_unseen, ttl_setter
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
@@ -179,7 +179,7 @@ cdef class Extension(Repair):
         cdef int made = 0
         cdef bint over = keys.expired or 0 < self.deadline <= keys.clock.now_ms()
         self.is_unfinished = False
-        if not over and not self.is_replaced(keys) and shown in (0, self.kind):
+        if not (over or _has_failed_since(&keys.head, self.ttl)) and not self.is_replaced(keys) and shown in (0, self.kind):
             # Garbage collection may have dropped the writer's TTL reset meanwhile.
             if deadline == 0 and (
                 dot_compare(keys.head.expiry_dot, self.expiry) <= 0
@@ -255,6 +255,18 @@ cdef class Extension(Repair):
                 checked(keys, put_field_ttl(keys, bytes_slice(name), int(deadline)))
             previous = name
         return made + 1 + checked(keys, delta_end(keys)) if begun else made
+
+
+cdef bint _has_failed_since(const Head* head, Dot ttl) noexcept nogil:
+    """Whether the condition of this write fails against a TTL that has arrived after the end of the lifetime."""
+    if not head.has_lifetimes:
+        return False
+    cdef UnseenTtls earlier = head.lifetimes.unseen
+    while earlier.count and dot_compare(earlier.writes[earlier.count - 1].dot, ttl) > 0:
+        earlier.count -= 1
+    if earlier.count == 0 or dot_compare(earlier.writes[earlier.count - 1].dot, ttl) != 0:
+        return False
+    return deadline_of_unseen(&earlier, head.lifetimes.dropped.dot) != earlier.writes[earlier.count - 1].deadline
 
 
 cdef bint _has_survivors(Keyspace keys, bytes key, Dot ttl) except -1:

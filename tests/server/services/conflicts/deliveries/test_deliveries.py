@@ -270,3 +270,13 @@ def test_an_extension_restores_no_entry_that_a_third_region_has_trimmed(tmp_path
     schedule = SCHEDULES["three regions of which two meet twice"]
     ((shown, *_),) = outcomes(tmp_path, [History.parse("stream", text)], way, *schedule)
     assert (b"kept" in shown, b"trimmed" in shown) == (True, False)
+
+
+@every_way
+def test_a_condition_that_fails_against_a_third_regions_ttl_restores_nothing(tmp_path, way):
+    text = (
+        "sadd k x; 1:B(del k / sadd k expired / pexpire k 25000) 2:A(sadd k a / pexpire k 25000)"
+        " 4:C(sadd k c / pexpire k 1000000 nx) 5:B(sadd k new / pexpire k 15000 nx)"
+    )
+    ((shown, *_),) = outcomes(tmp_path, [History.parse("set", text)], way, *SCHEDULES["three regions"])
+    assert (b"new" in shown, b"expired" in shown) == (True, False)
