@@ -178,8 +178,9 @@ cdef class Extension(Repair):
         cdef int shown = head_kind(&keys.head)
         cdef int made = 0
         cdef bint over = keys.expired or 0 < self.deadline <= keys.clock.now_ms()
+        over |= _has_failed_since(&keys.head, self.ttl)
         self.is_unfinished = False
-        if not (over or _has_failed_since(&keys.head, self.ttl)) and not self.is_replaced(keys) and shown in (0, self.kind):
+        if not over and not self.is_replaced(keys) and shown in (0, self.kind):
             # Garbage collection may have dropped the writer's TTL reset meanwhile.
             if deadline == 0 and (
                 dot_compare(keys.head.expiry_dot, self.expiry) <= 0
