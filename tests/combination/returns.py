@@ -150,8 +150,8 @@ class Returns:
         network.heal(reset=False)
         if (self._resyncs() > resyncs) != (this.by == "resync"):
             self.report("the test itself", "", f"the region has not returned by {this.by}")
-        if self._timed and (repaired := self._repaired() - repaired) > self._keys / 10:
-            self.report("the changes travel once", "", f"anti-entropy has sent {repaired} of {self._keys} keys too")
+        if self._timed and (repaired := self._repaired() - repaired) > self.plan.megabytes / 10:
+            self.report("the changes travel once", "", f"anti-entropy has sent {repaired:.0f} MB too")
         longest = max(self._check_requests(client, election) for client in clients if client.node is not victim)
         for client in clients:
             self._check_counter(client)
@@ -211,9 +211,9 @@ class Returns:
         return sum("gets a full resync" in line and f"{RETURNING}/" in line for line in lines)
 
     def _repaired(self):
-        """How many differing keys anti-entropy has found in the region that stays."""
+        """The megabytes that anti-entropy has sent and received in the region that stays."""
         pages = b"".join(http_get(node.http_port, "/metrics")[1] for node in self.cluster.up(STAYING))
-        return round(sum(map(float, re.findall(rb"^everwrite_reconciliation_keys_total (\S+)", pages, re.MULTILINE))))
+        return sum(map(float, re.findall(rb"^everwrite_reconciliation_bytes_total (\S+)", pages, re.MULTILINE))) / 1e6
 
     def _has_settled(self):
         cluster = self.cluster

@@ -72,6 +72,7 @@ class _Asking:
     thorough: bool
     partitions: bytes
     ahead: bool
+    is_cancelled: Callable[[], bool]
     prefixes: LogPrefixes | None = None  # the peer's, when the conversation began
 
 
@@ -185,13 +186,18 @@ class Reconciliations:
         *,
         thorough: bool,
         ahead: bool = False,
+        is_cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Run an initiator against the peer of a link, which answers once it has applied `after`."""
+        """Run an initiator against the peer of a link, which answers once it has applied `after`.
+
+        Once it `is_cancelled`, the conversation ends unfinished after the next answer.
+        """
         assert name not in self._asking, "one at a time"
         number, self._next_number = self._next_number, self._next_number + 1
         root = reconcile_messages.decode_message(question := initiator.start())
         partitions = root.partitions if isinstance(root, reconcile_messages.Root) else b""
-        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough, partitions, ahead)
+        deadline = now + ANSWER_SECONDS
+        self._asking[name] = _Asking(number, link, initiator, done, deadline, thorough, partitions, ahead, is_cancelled)
         self._queue(now, link, Reconcile(number, question, dict(after)))
 
     def take_answer(self, now: float, link: Receiver, message: Reconciling) -> None:
@@ -252,8 +258,8 @@ class Reconciliations:
         if self._asking.get(name) is not asking:
             return
         self.uncommitted |= worked
-        if payload is None:
-            self._end(now, name, asking.initiator.result if worked else None)
+        if payload is None or asking.is_cancelled():
+            self._end(now, name, asking.initiator.result if worked and payload is None else None)
             return
         asking.deadline = now + ANSWER_SECONDS
         self._queue(now, asking.link, Reconcile(asking.number, payload, {}, self._transactions(payload), uncommitted))

@@ -75,9 +75,10 @@ class Repairs:
         return True
 
     def leave_out(self, regions: Collection[str]) -> None:
-        """Compare no further partitions with the nodes of these other regions."""
-        names = (name for name in self.queue.pending() if name.rpartition("/")[0] not in regions)
-        self.queue.retain(dict.fromkeys(names, frozenset(self._filled)))
+        """Stop comparing with the nodes of these other regions."""
+        for name in self.queue.pending():
+            if name.rpartition("/")[0] in regions:
+                self.queue.cancel(name)
 
     def rings_changed(self) -> None:
         """Compare the partitions that peers have handed off with their new replicas instead."""

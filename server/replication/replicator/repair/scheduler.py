@@ -57,6 +57,7 @@ class Job:
 
     on_done: Callable[[Reconciled], None] = lambda result: None
     on_failure: Callable[[], None] = lambda: None
+    is_cancelled: Callable[[], bool] = lambda: False  # it then fails
     on_horizon: Callable[[Horizon | Mapping[int, int]], None] | None = None
     after: Mapping[int, int] = field(default_factory=dict)
     thorough: bool = False
@@ -93,6 +94,7 @@ class Queue:
         self._eligible = eligible
         self._on_done = on_done
         self._pending: dict[str, set[int]] = {}
+        self._cancelled: set[str] = set()
 
     def __bool__(self) -> bool:
         return any(self._pending.values())
@@ -100,10 +102,17 @@ class Queue:
     def add(self, name: str, partitions: Iterable[int]) -> None:
         """Queue partitions for a peer."""
         self._pending.setdefault(name, set()).update(partitions)
+        self._cancelled.discard(name)
 
     def reset(self, pending: Mapping[str, Iterable[int]]) -> None:
         """Replace the contents. Jobs that are still running do not count for the new ones."""
         self._pending = {name: set(partitions) for name, partitions in pending.items()}
+        self._cancelled = set()
+
+    def cancel(self, name: str) -> None:
+        """Drop a peer's partitions and end its running job."""
+        self._pending.pop(name, None)
+        self._cancelled.add(name)
 
     def retain(self, holdings: Mapping[str, Set[int]]) -> dict[str, set[int]]:
         """Drop the partitions that their peers no longer hold, and would refuse. Returns them, by peer."""
@@ -124,13 +133,13 @@ class Queue:
 
     def job(self, name: str, partitions: frozenset[int]) -> Job:
         """See `Caller`."""
-        pending = self._pending[name]
+        pending, cancelled = self._pending[name], self._cancelled
 
         def done(result: Reconciled) -> None:
             pending.difference_update(partitions)
             self._on_done(name, partitions, result)
 
-        return replace(self.template, on_done=done)
+        return replace(self.template, on_done=done, is_cancelled=lambda: name in cancelled)
 
 
 class Scheduler:
@@ -183,8 +192,9 @@ class Scheduler:
             ended = partial(self._ended, name, partitions, job)
             copies = job.thorough and not job.dry_run
             self._reconciliations.begin(
-                now, name, peer.receiver, initiator, job.after, ended, thorough=copies, ahead=job.ahead
-            )
+                now, name, peer.receiver, initiator, job.after, ended,
+                thorough=copies, ahead=job.ahead, is_cancelled=job.is_cancelled,
+            )  # fmt: skip
 
     def next_time(self) -> float | None:
         """When `dispatch` may retry a peer; None if no job has failed."""

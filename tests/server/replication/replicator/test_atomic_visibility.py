@@ -187,6 +187,22 @@ def test_a_region_can_be_left_out_of_a_running_comparison() -> None:
     assert not comparison.broken_off()
 
 
+def test_leaving_a_region_out_ends_the_job_that_would_send_its_backlog() -> None:
+    bank = Bank(1, 1)
+    node, far = bank.all
+    for number in range(100):
+        node.db[b"%d" % number] = b"unsent"
+    comparison = node.replicator.filling.catching_up
+    assert node.replicator.filling.catch_up()
+    node.call("part_changed")
+    bank.run_until(lambda: node.count("reconciliations") == 1, seconds=1.0)
+    comparison.leave_out([far.identity.region])
+    bank.run_until(lambda: node.count("reconciliations") == 0, seconds=1.0)
+    assert (node.count("reconciliations_unfinished"), node.count("reconciliation_keys")) == (1, 0)
+    assert not comparison.running
+    assert not comparison.broken_off()
+
+
 def test_a_job_may_outlast_the_comparison_that_its_region_has_left() -> None:
     bank = Bank(1, 1)
     node = bank.all[0]
