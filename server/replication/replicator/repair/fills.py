@@ -263,7 +263,8 @@ class Fills:
             if after and partitions <= self._fills.keys():
                 self._refused.add(name)
 
-        return Job(done, failed, self._horizon.raise_to, after, thorough=True, ahead=True)
+        on_horizon = self._horizon.raise_to
+        return Job(on_done=done, on_failure=failed, on_horizon=on_horizon, after=after, thorough=True, ahead=True)
 
     def _has_quorum(self, partition: int, fill: _Fill) -> bool:
         """Whether the connected replicas that have filled a partition are a quorum."""

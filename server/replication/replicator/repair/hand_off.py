@@ -95,7 +95,7 @@ class HandOff:
             for partition in self._leaving.keys() & partitions:
                 self._leaving[partition].add(name)
 
-        return Job(done)
+        return Job(on_done=done)
 
     def look(self, now: float) -> bool:
         """Look what is handed off by now; whether anything is."""

@@ -45,7 +45,7 @@ SYSTEM: Final = -1
 REPEAT_SECONDS: Final = 1.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
     """The options of one reconciliation, and its callbacks.
 
