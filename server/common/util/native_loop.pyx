@@ -101,6 +101,8 @@ cdef class NativeLoop:
 
     async def run(self, Service service not None):
         """Serve until the service's descriptor is closed, or cancellation. Raises what the service raises."""
+        # The tasks that were started together with this one take their first step before any request needs them.
+        await trio.lowlevel.checkpoint()
         if len(self._services) == SERVICES_MAX:
             raise ValueError(f"a loop runs at most {<int>SERVICES_MAX} services")
         if not self._services:

@@ -105,6 +105,30 @@ async def test_clients_are_served_between_the_steps_of_one_turn(hosts):
 
 
 @pytest.mark.trio
+async def test_a_service_is_first_served_after_the_tasks_that_started_with_it(hosts):
+    host, started, seen = hosts[0], [], []
+
+    async def start():
+        time.sleep(0.002)  # noqa: ASYNC251 - a long step
+        started.append(None)
+        await trio.lowlevel.checkpoint()
+
+    def is_crowded():
+        seen.append(len(started))
+        return False
+
+    with socket.create_connection(("127.0.0.1", host.port)):
+        async with trio.open_nursery() as nursery:
+            # Trio runs a turn's tasks in either direction, so the service is in the middle.
+            for task in (*[start] * 3, lambda: serve_frontend(host.frontend, crowded=is_crowded), *[start] * 3):
+                nursery.start_soon(task)
+            await eventually_async(lambda: seen)
+            for each in hosts:
+                close_frontend(each.frontend)
+    assert seen[0] == 6
+
+
+@pytest.mark.trio
 async def test_an_error_between_steps_ends_the_service_and_is_raised_by_its_task(hosts):
     host, calls, raised = hosts[0], [], []
 
