@@ -119,13 +119,13 @@ async def test_a_service_is_first_served_after_the_tasks_that_started_with_it(ho
 
     with socket.create_connection(("127.0.0.1", host.port)):
         async with trio.open_nursery() as nursery:
-            # Trio runs a turn's tasks in either direction, so the service is in the middle.
-            for task in (*[start] * 3, lambda: serve_frontend(host.frontend, crowded=is_crowded), *[start] * 3):
+            # Trio shuffles the tasks of a turn.
+            for task in (*[start] * 10, lambda: serve_frontend(host.frontend, crowded=is_crowded), *[start] * 10):
                 nursery.start_soon(task)
             await eventually_async(lambda: seen)
             for each in hosts:
                 close_frontend(each.frontend)
-    assert seen[0] == 6
+    assert seen[0] == 20
 
 
 @pytest.mark.trio
