@@ -73,7 +73,7 @@ class Node:
         self.peer.send(b"".join(request(*words) for words in commands))
         replies, self.misses_left = [], MISSES_MAX
         while len(replies) < len(commands):
-            self.host.frontend.tick()
+            self.host.frontend.serve()
             replies += self.peer.arrived()
             self.events += self.subscriber.arrived()
         return replies
