@@ -205,7 +205,7 @@ cdef class Executor:
                 stopped = True
                 break
             if turns >= look_at:
-                look_at += COMMANDS_PER_LOOK
+                look_at += 1 if self.round.write_ns else COMMANDS_PER_LOOK
             self.took_long = False
             turns += 1
             if has_sequel(c):

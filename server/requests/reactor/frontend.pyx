@@ -397,6 +397,10 @@ cdef class Frontend:
             c = c.lists.next
         return found
 
+    def limit_writes(self, double seconds):
+        """End each tick once its commands have written for `seconds`, but for at least one command. 0: no limit."""
+        self.executor.round.write_ns = <int64_t>(seconds * 1e9)
+
     def pause_clients(self, bint writes, bint reads, str holder=""):
         """Pause the writes of this node's clients, or with `reads` all their commands. The strictest holder decides."""
         cdef Connection* c = self.connections.first

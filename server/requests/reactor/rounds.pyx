@@ -117,6 +117,8 @@ cdef class Rounds:
                 served = False
                 continue
             served = True
+            if self.round.write_ns and self.round.over:
+                left[0] = 0
             if self.connections.handed.size or self.connections.now_ns - start > TICK_NS_MAX:
                 return True
             self.round_ns = self._share_ns()

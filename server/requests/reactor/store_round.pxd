@@ -15,6 +15,8 @@ cdef class StoreRound:
     cdef uint64_t timestamp             # of the store, when it was locked
     cdef int64_t ends_ns                # monotonic, when it has no time for more commands
     cdef bint over
+    cdef int64_t write_ns               # how long it may hold the lock if it writes; 0: until `ends_ns`
+    cdef int64_t locked_ns              # monotonic; only kept while there is such a limit
 
     cdef inline void begin(self, int64_t ends_ns) noexcept nogil:
         self.ends_ns, self.over = ends_ns, False

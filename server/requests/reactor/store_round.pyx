@@ -15,8 +15,10 @@ cdef class StoreRound:
         self.events = events
 
     cdef bint is_over(self) noexcept nogil:
+        cdef int64_t now
         if not self.over:
-            self.over = monotonic_ns() > self.ends_ns
+            now = monotonic_ns()
+            self.over = now > self.ends_ns or (self.write_ns and now > self.locked_ns + self.write_ns and self.wrote())
         return self.over
 
     cdef void end(self) noexcept nogil:
@@ -28,6 +30,8 @@ cdef class StoreRound:
         self.store.lock()
         self.locked = True
         self.timestamp = self.store.keyspace.last_timestamp()
+        if self.write_ns:
+            self.locked_ns = monotonic_ns()
         if self.events.watches_expiry:
             # Before a write can replace an expired key.
             self.events.report_expired()

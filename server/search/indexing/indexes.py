@@ -90,6 +90,7 @@ class Indexes:
         foreign_stores: The store ids of other regions' nodes. Queries do not depend on their backlog.
         is_warm: Whether the node has finished starting. The indexes that it learns of before are not `is_new`.
         definitions_made: Counts the changes of `entries`.
+        steps: Counts the steps of indexing.
         plans: A cache for the queries of all indexes.
     """
 
@@ -106,7 +107,7 @@ class Indexes:
         self.entries: dict[tuple[int, bytes], Entry] = {}
         self.dropped: dict[tuple[int, bytes], Entry] = {}
         self.changes: ChangedKeys | None = None
-        self.size_bytes = self.definitions_made = 0
+        self.size_bytes = self.definitions_made = self.steps = 0
         self.foreign_stores: frozenset[int] = frozenset()
         self.is_warm = False
         self.plans: dict[Any, Any] = {}
@@ -372,6 +373,7 @@ class Indexes:
             code = "OOM" if isinstance(error, MemoryError) else "ERR"
             self._suspend(entry, f"{code} the index {shown(entry.name)!r} has failed: see the node's log")
             return False
+        self.steps += worked
         entry.unmeasured_steps += worked
         # Large documents and checkpoints add much in few steps.
         if entry.unmeasured_steps >= STEPS_PER_MEASUREMENT or (entry.indexer and entry.indexer.has_grown):

@@ -31,6 +31,7 @@ from everwrite.server.common.util.cadence import IDLE_SECONDS, next_beat, next_p
 from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.search.indexing.checkpoints import Checkpoints
 from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT
+from everwrite.server.search.serving.backpressure import Backpressure
 from everwrite.server.search.serving.checkpointer import Checkpointer
 from everwrite.server.search.serving.scheduler import SLICE_SECONDS, Scheduler, reply_for
 from everwrite.server.search.serving.warm_up import WarmUp
@@ -45,7 +46,7 @@ __all__ = ["Search"]
 
 # While keys change, they are indexed this often, and so while they are still in the memtable.
 BUSY_SECONDS: Final = 0.01
-# Above this many queued keys the slices grow and have no pauses, which slows writers down to the rate of indexing.
+# Above this many queued keys, and while writers are slowed, the slices grow and have no pauses.
 BACKLOG_KEYS: Final = 2000
 SLICE_SECONDS_MAX: Final = 0.02
 # No query waits for other regions' older changes, so they slow this region's clients down less.
@@ -258,11 +259,15 @@ class Search:
     async def _keep_indexing(self) -> None:
         await self._loaded.wait()
         assert self._commands is not None
-        indexes, changes = self._commands.indexes, -1
+        indexes, changes, backpressure = self._commands.indexes, -1, Backpressure()
         while True:
-            seconds = _slice_seconds(indexes)
+            seconds = SLICE_SECONDS_MAX if backpressure.write_seconds else _slice_seconds(indexes)
             pause = SLICE_SECONDS / 2 * max(self._host.pace.slowdown(trio.current_time()), 1)
-            if indexes.update(until := time.monotonic() + seconds):
+            steps, began = indexes.steps, time.monotonic()
+            has_work = indexes.update(until := began + seconds)
+            backpressure.update(indexes.queued(AWAITED), indexes.steps - steps, time.monotonic() - began)
+            self._host.frontend.limit_writes(backpressure.write_seconds)
+            if has_work:
                 # One step of a large document overruns the slice, and other work then gets as much time.
                 await trio.sleep(
                     max(pause if seconds == SLICE_SECONDS else 0, time.monotonic() - until - SLICE_SECONDS)

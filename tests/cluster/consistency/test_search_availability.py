@@ -3,6 +3,7 @@
 import itertools
 import random
 import signal
+import subprocess
 import threading
 import time
 from collections import Counter
@@ -15,7 +16,7 @@ from tests.cluster.absence_soak import metric
 from tests.cluster.consistency.test_search import send
 from tests.cluster.leader_faults import leader_of
 from tests.cluster.links import running_links
-from tests.cluster.processes import Region
+from tests.cluster.processes import Region, program, running_region
 from tests.support import eventually
 from tests.support.sampling import sized
 
@@ -163,6 +164,26 @@ def test_no_query_fails(tmp_path):
         settle()
         problems = [problem for each in readers for problem in each.problems]
         assert not problems, "\n".join(problems)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("through", ["leader", "follower"])
+@pytest.mark.parametrize("words", [30, 1000])
+def test_no_query_fails_behind_a_bulk_load(tmp_path, through, words):
+    with running_region(tmp_path, 3, "--durability=os") as region:
+        with region.nodes[0].client() as admin:
+            eventually(lambda: _accepts_writes(admin))
+            send(admin, "FT.CREATE i PREFIX 1 d: SCHEMA g TAG t TEXT")
+        leader = leader_of(region, "d:0")
+        node = next(each for each in region.nodes if (each is leader) == (through == "leader"))
+        text, count = " ".join(random.Random(0).choices(WORDS, k=words)), 20_000_000 // words
+        command = [program("redis-benchmark"), "-p", str(node.redis_port), "-c", "20", "-P", "100", "-n", str(count)]
+        reader = Reader(leader)
+        with subprocess.Popen([*command, "-r", "100000", "-q", "HSET", "d:__rand_int__", "t", text]) as load:
+            reader.start()
+        reader.move_to(None)
+        assert (load.returncode, reader.problems) == (0, [])
+        assert reader.answers > 1
 
 
 def _accepts_writes(connection):
