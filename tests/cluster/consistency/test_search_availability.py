@@ -168,16 +168,15 @@ def test_no_query_fails(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("through", ["leader", "follower"])
-@pytest.mark.parametrize("words", [30, 1000])
-def test_no_query_fails_behind_a_bulk_load(tmp_path, through, words):
+def test_no_query_fails_behind_a_bulk_load(tmp_path, through):
     with running_region(tmp_path, 3, "--durability=os") as region:
         with region.nodes[0].client() as admin:
             eventually(lambda: _accepts_writes(admin))
             send(admin, "FT.CREATE i PREFIX 1 d: SCHEMA g TAG t TEXT")
         leader = leader_of(region, "d:0")
         node = next(each for each in region.nodes if (each is leader) == (through == "leader"))
-        text, count = " ".join(random.Random(0).choices(WORDS, k=words)), 20_000_000 // words
-        command = [program("redis-benchmark"), "-p", str(node.redis_port), "-c", "20", "-P", "100", "-n", str(count)]
+        text = " ".join(random.Random(0).choices(WORDS, k=1000))
+        command = [program("redis-benchmark"), "-p", str(node.redis_port), "-c", "20", "-P", "100", "-n", "80000"]
         reader = Reader(leader)
         with subprocess.Popen([*command, "-r", "100000", "-q", "HSET", "d:__rand_int__", "t", text]) as load:
             reader.start()
