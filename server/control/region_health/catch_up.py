@@ -101,7 +101,8 @@ class Arrears:
         comparison = self._replicator.filling.catching_up
         if not self._awaited or comparison.running:
             return
-        self._awaited = {region: had for region, had in self._awaited.items() if region not in comparison.broken_off()}
+        incomplete = comparison.broken_off() | comparison.cut_short  # `Agreement` shares the comparison
+        self._awaited = {region: had for region, had in self._awaited.items() if region not in incomplete}
         # Neighbours that were compared first have yet to get what has come from the others.
         self._repeated = bool(self._awaited) and not self._repeated and self._compare(())
         if not self._repeated:

@@ -45,6 +45,8 @@ class Repairs:
         self._there_at_first: set[str] = set()
         # Regions of which no node is connected with this one.
         self._regions_left_out: tuple[str, ...] = ()
+        # Those that `leave_out` has dropped before they were compared in full.
+        self.cut_short: set[str] = set()
 
     def start(
         self,
@@ -68,7 +70,7 @@ class Repairs:
         connected = {name: peer for name, peer in peers.items() if peer.region not in left_out}
         self.queue.reset(self._shares(connected, all_replicas=after is not None))
         self._comparisons = {name: _Comparison() for name in self.queue.pending()}
-        self._there_at_first = set(connected)
+        self._there_at_first, self.cut_short = set(connected), set()
         known = {peer.region for peer in self._membership.peers if not peer.former} - {self._own.region}
         reached = {peer.region for peer in connected.values()}
         self._regions_left_out = tuple(sorted(known - reached))
@@ -77,8 +79,9 @@ class Repairs:
     def leave_out(self, regions: Collection[str]) -> None:
         """Stop comparing with the nodes of these other regions."""
         for name in self.queue.pending():
-            if name.rpartition("/")[0] in regions:
+            if (region := name.rpartition("/")[0]) in regions:
                 self.queue.cancel(name)
+                self.cut_short.add(region)
 
     def rings_changed(self) -> None:
         """Compare the partitions that peers have handed off with their new replicas instead."""

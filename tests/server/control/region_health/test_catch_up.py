@@ -12,6 +12,7 @@ from everwrite.server.control.region_health.catch_up import (
     LAGGING_SECONDS,
     PASSES_MAX,
     PATIENCE_SECONDS,
+    STUCK_SECONDS,
     Agreement,
     Arrears,
 )
@@ -29,15 +30,16 @@ class Comparison:
         self.left = 256
         self.keys = 0
         self.gone = frozenset[str]()
+        self.cut_short = set()
 
     def begin(self, left_out) -> bool:
         self.begun += 1
-        self.left_out = left_out
+        self.left_out, self.cut_short = left_out, set()
         self.running = True
         return True
 
     def leave_out(self, regions):
-        self.left_out = regions
+        self.left_out, self.cut_short = regions, set(regions)
 
     def result(self) -> tuple[dict[str, frozenset[int]], int] | None:
         return None if self.running else ({}, self.keys)
@@ -99,6 +101,17 @@ def test_what_nobody_sends_is_got_by_a_comparison_with_those_who_have_it() -> No
     comparison.running = False
     assert node.look(32.0) == ()
     assert comparison.begun == 2
+
+
+def test_a_comparison_brings_nothing_from_a_region_that_it_has_left_out() -> None:
+    node, _, comparison = arrears([peer("eu", EU, 2, {US: 90})])
+    assert node.look(0.0) == node.look(6.0) == ("us",)
+    for at in 7.0, 8.0:
+        comparison.leave_out(["eu"])
+        comparison.running = False
+        assert node.look(at) == ("us",)
+    assert node.look(8.0 + STUCK_SECONDS) == ("us",)
+    assert comparison.running
 
 
 def test_a_tail_that_its_writer_has_lost_is_got_by_a_comparison() -> None:

@@ -184,7 +184,7 @@ def test_a_region_can_be_left_out_of_a_running_comparison() -> None:
         "b/b0-0": 0,
         "c/c0-0": PARTITIONS_MIN,
     }
-    assert not comparison.broken_off()
+    assert (comparison.broken_off(), comparison.cut_short) == (set(), {"b"})
 
 
 def test_leaving_a_region_out_ends_the_job_that_would_send_its_backlog() -> None:
