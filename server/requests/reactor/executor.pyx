@@ -2,7 +2,7 @@
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.string cimport strlen
+from libc.string cimport strcmp, strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_lower, vector_raise
 from everwrite.server.commands.auth.policy cimport ALLOWED, AUDITED, Denial, authorize_nested
@@ -84,6 +84,11 @@ cdef bint _chains(Admission admission, Connection* c, size_t size) noexcept nogi
     if command == NULL or not command.subscription or not arity_fits(command, c.parser.count):
         return False
     return size <= CHAINED_BYTES_MAX and admission.authorizes(c, command, &c.parser)
+
+
+cdef bint _only_reads(Connection* c) noexcept nogil:
+    cdef const Command* command = command_of(c.parser.args, c.parser.count)
+    return command != NULL and (command.family == Family.FAMILY_READ or strcmp(command.text, b"ping") == 0)
 
 
 cdef inline uint64_t _block_reads(Store store) noexcept nogil:
@@ -201,6 +206,7 @@ cdef class Executor:
                 break
             if turns == COMMANDS_PER_TURN_MAX or is_skipped(c) or (
                 (turns >= look_at or self.took_long) and self.round.is_over()
+                and (has_sequel(c) or not self.round.has_time_to_read())
             ):
                 stopped = True
                 break
@@ -231,6 +237,9 @@ cdef class Executor:
                         self.break_off(c, b"OOM out of memory for the request")
                     break
                 if chained and not _chains(self.admission, c, consumed):
+                    break
+                if self.round.write_ns and self.round.over and not _only_reads(c):
+                    stopped = True
                     break
                 self.prefetched -= 1
                 taken = self._dispatch(c, slice_of(data + at, consumed), size - at, not c.pending.readmitted)

@@ -30,6 +30,8 @@ cdef class StoreRound:
         return self.locked and self.store.keyspace.last_timestamp() != self.timestamp
 
     cdef bint is_over(self) noexcept nogil
+    # Whether a round that is over has only used up its `write_ns`.
+    cdef bint has_time_to_read(self) noexcept nogil
     # Unlock the store, if the round has locked it.
     cdef void end(self) noexcept nogil
 

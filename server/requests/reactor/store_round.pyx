@@ -21,6 +21,9 @@ cdef class StoreRound:
             self.over = now > self.ends_ns or (self.write_ns and now > self.locked_ns + self.write_ns and self.wrote())
         return self.over
 
+    cdef bint has_time_to_read(self) noexcept nogil:
+        return self.write_ns and monotonic_ns() <= self.ends_ns
+
     cdef void end(self) noexcept nogil:
         if self.locked:
             self.store.unlock()

@@ -63,12 +63,16 @@ cdef inline int64_t _version_of(const Head* head) noexcept nogil:
 
 @cython.final
 cdef class ChangedKeys:
-    """Follows the key changes of `store`. `position` is where the last key from `take` changed in the log."""
+    """Follows the key changes of `store`. `position` is where the last key from `take` changed in the log.
+
+    `own_changes` is how many keys of the last `take` this node has written itself.
+    """
 
     cdef Keyspace keys
     cdef ChangeCursor cursor
     cdef Vector taken       # `take` has returned the changes of all updates up to these
     cdef readonly uint64_t position
+    cdef readonly int own_changes
 
     def __cinit__(self, Store store not None):
         self.keys = store.keyspace
@@ -102,7 +106,7 @@ cdef class ChangedKeys:
         cdef const KeyChange* change
         cdef list found = []
         cdef int _
-        before = None
+        before, self.own_changes = None, 0
         self.keys.lock()
         try:
             if self.cursor.was_reset():
@@ -113,6 +117,7 @@ cdef class ChangedKeys:
                     break
                 if _is_under_any(changed_key(change), roots):
                     self.position = min(change.position + 1, self.keys.log.wal.end)
+                    self.own_changes += (change.flags & KEY_OWN) != 0
                     urgency = self._urgency_of(change, foreign_stores)
                     found.append((slice_bytes(changed_key(change)), urgency))
                     if urgency != AWAITED and before is None:

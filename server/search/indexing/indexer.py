@@ -129,10 +129,10 @@ class Indexer:
         self._page: deque[bytes] = deque()
         self._unseen: BitMap = self.index.live | self.index.failed
 
-    def enqueue(self, key: bytes, urgency: int, before: Mapping[int, int] | None = None) -> None:
-        """Note a change. `before` is the version vector from `ChangedKeys.take`."""
+    def enqueue(self, key: bytes, urgency: int, before: Mapping[int, int] | None = None) -> bool:
+        """Note a change. `before` is the version vector from `ChangedKeys.take`. Returns whether the queue grew."""
         if key in (queue := self.queues[urgency]).keys:
-            return
+            return False
         if urgency != AWAITED and before is not None and not self._has_lost_backlog:
             self._mark(before)
         queue.keys.add(key)
@@ -140,13 +140,14 @@ class Indexer:
         queue.added += 1
         queue.size_bytes += _QUEUED_KEY_BYTES + len(key)
         if queue.size_bytes <= QUEUE_BYTES_MAX:
-            return
+            return True
         if urgency == AWAITED:
             self.rescan()
         else:
             queue.clear()
             self._has_lost_backlog = True
             self._begin_scan()
+        return False
 
     def _mark(self, before: Mapping[int, int]) -> None:
         _, recent, backlog = self.queues

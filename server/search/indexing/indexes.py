@@ -75,6 +75,11 @@ class Entry:
     saved_work: int | None = None
 
     @property
+    def is_defined(self) -> bool:
+        """False while it is only kept for reuse."""
+        return self.kept_until == math.inf
+
+    @property
     def work(self) -> int:
         """Counts what a restart would have to repeat."""
         return self.moves + (0 if self.indexer is None else self.indexer.updates)
@@ -90,7 +95,8 @@ class Indexes:
         foreign_stores: The store ids of other regions' nodes. Queries do not depend on their backlog.
         is_warm: Whether the node has finished starting. The indexes that it learns of before are not `is_new`.
         definitions_made: Counts the changes of `entries`.
-        steps: Counts the steps of indexing.
+        keys_written: An estimate of how many keys this node's own writes have queued, in the `entries`.
+        keys_indexed: Counts the `AWAITED` keys that they have indexed.
         plans: A cache for the queries of all indexes.
     """
 
@@ -107,7 +113,8 @@ class Indexes:
         self.entries: dict[tuple[int, bytes], Entry] = {}
         self.dropped: dict[tuple[int, bytes], Entry] = {}
         self.changes: ChangedKeys | None = None
-        self.size_bytes = self.definitions_made = self.steps = 0
+        self.size_bytes = self.definitions_made = self.keys_indexed = 0
+        self.keys_written = 0.0
         self.foreign_stores: frozenset[int] = frozenset()
         self.is_warm = False
         self.plans: dict[Any, Any] = {}
@@ -210,7 +217,7 @@ class Indexes:
             each.retry_at = 0.0  # it may fit now
 
     def _discard(self, entry: Entry) -> None:
-        if entry.kept_until == math.inf:
+        if entry.is_defined:
             del self.entries[entry.database, entry.name]
         else:
             del self.dropped[entry.database, entry.record]
@@ -258,16 +265,19 @@ class Indexes:
                     entry.indexer.rescan()
                     self._busy[entry] = None
             return changes.lags
+        awaited = queued = 0
         for stored, urgency in taken[0]:
+            awaited += urgency == AWAITED
             for entry in self._subscriptions.of(stored):
                 if entry.indexer is not None and (key := entry.indexer.source.key_of(stored)) is not None:
-                    entry.indexer.enqueue(key, urgency, taken[1])
+                    queued += entry.indexer.enqueue(key, urgency, taken[1]) and urgency == AWAITED and entry.is_defined
                     self._busy[entry] = None
+        self.keys_written += queued * changes.own_changes / max(awaited, 1)
         return changes.lags
 
     def queued(self, urgency: int) -> int:
-        """How many keys of this urgency wait, in all indexes."""
-        return sum(len(each.indexer.queues[urgency].order) for each in self._busy if each.indexer is not None)
+        """How many keys of this urgency wait, in the `entries`."""
+        return sum(len(each.indexer.queues[urgency].order) for each in self._busy if each.indexer and each.is_defined)
 
     def catch_up(
         self,
@@ -363,6 +373,8 @@ class Indexes:
                     self._unoptimized[entry] = None
 
     def _step(self, entry: Entry, work: Callable[[], bool]) -> bool:
+        assert entry.indexer is not None
+        handled = (awaited := entry.indexer.queues[AWAITED]).handled
         try:
             worked = work()
         except EverwriteError:
@@ -373,7 +385,8 @@ class Indexes:
             code = "OOM" if isinstance(error, MemoryError) else "ERR"
             self._suspend(entry, f"{code} the index {shown(entry.name)!r} has failed: see the node's log")
             return False
-        self.steps += worked
+        if entry.is_defined:
+            self.keys_indexed += awaited.handled - handled
         entry.unmeasured_steps += worked
         # Large documents and checkpoints add much in few steps.
         if entry.unmeasured_steps >= STEPS_PER_MEASUREMENT or (entry.indexer and entry.indexer.has_grown):

@@ -18,18 +18,25 @@ INFLOW_RATIO: Final = 0.75
 class Backpressure:
     """`write_seconds` is the limit for `Frontend.limit_writes`; 0 while there is none.
 
-    It follows the growth of the queue, not its length, so a queue that writers have not caused does not stop them.
+    It follows what this node's writers add, so a queue from replication or from earlier writes does not slow them.
     """
 
     def __init__(self) -> None:
         self.write_seconds = 0.0
-        self._queued = 0
+        # The total of written keys when a slice last finished a key, and the time of the slices since.
+        self._written = self._seconds = 0.0
 
-    def update(self, queued: int, indexed: int, seconds: float) -> None:
-        """Note a slice that has `indexed` keys in `seconds`, and left `queued` keys that queries wait for."""
-        added, self._queued = queued - self._queued + indexed, queued
-        factor = 2.0
-        if indexed and queued * seconds / indexed > LAG_SECONDS_MAX:
-            factor = min(factor, INFLOW_RATIO * indexed / max(added, 1))
+    def update(self, queued: int, written: float, indexed: int, seconds: float) -> None:
+        """Note a slice that has `indexed` keys in `seconds`, and left `queued` keys that queries wait for.
+
+        `written` is the running total of the keys that this node's writers have queued.
+        """
+        self._seconds += seconds
+        if queued and not indexed:
+            return  # a large document takes several slices, and its rate is not known yet
+        added, factor = written - self._written, 2.0
+        if queued and added and queued * self._seconds / indexed > LAG_SECONDS_MAX:
+            factor = min(factor, INFLOW_RATIO * indexed / added)
+        self._written, self._seconds = written, 0.0
         limit = (self.write_seconds or WRITE_SECONDS_MAX) * factor
         self.write_seconds = max(limit, WRITE_SECONDS_MIN) if queued and limit < WRITE_SECONDS_MAX else 0.0

@@ -263,9 +263,10 @@ class Search:
         while True:
             seconds = SLICE_SECONDS_MAX if backpressure.write_seconds else _slice_seconds(indexes)
             pause = SLICE_SECONDS / 2 * max(self._host.pace.slowdown(trio.current_time()), 1)
-            steps, began = indexes.steps, time.monotonic()
+            indexed, began = indexes.keys_indexed, time.monotonic()
             has_work = indexes.update(until := began + seconds)
-            backpressure.update(indexes.queued(AWAITED), indexes.steps - steps, time.monotonic() - began)
+            indexed, elapsed = indexes.keys_indexed - indexed, time.monotonic() - began
+            backpressure.update(indexes.queued(AWAITED), indexes.keys_written, indexed, elapsed)
             self._host.frontend.limit_writes(backpressure.write_seconds)
             if has_work:
                 # One step of a large document overruns the slice, and other work then gets as much time.

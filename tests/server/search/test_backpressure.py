@@ -1,21 +1,30 @@
 """Writers that outrun indexing are slowed, so that queries need not wait long."""
 
+import math
+from contextlib import ExitStack
+
 import pytest
 
+from everwrite.server.search.indexing import indexes
+from everwrite.server.search.indexing.documents import AWAITED
 from everwrite.server.search.serving.backpressure import LAG_SECONDS_MAX, WRITE_SECONDS_MAX, Backpressure
+from tests.support.search import Searcher
 from tests.support.serving import request, ticking
+from tests.support.stores import open_store
 
 SLICE_SECONDS, TICKS_PER_SLICE, WRITE_SECONDS = 0.02, 3, 3e-6
 
 
 def turns(backpressure, key_seconds, count, *, queued=0, writes_max=1 << 30):
     """Alternate ticks and slices of indexing. Yields the writes of each turn, and the lag in seconds."""
+    total = 0
     for _ in range(count):
         per_tick = max(1, int((backpressure.write_seconds or WRITE_SECONDS_MAX) / WRITE_SECONDS))
         written = min(TICKS_PER_SLICE * per_tick, writes_max)
         indexed = min(queued + written, int(SLICE_SECONDS / key_seconds))
         queued += written - indexed
-        backpressure.update(queued, indexed, indexed * key_seconds)
+        total += written
+        backpressure.update(queued, total, indexed, indexed * key_seconds)
         yield written, queued * key_seconds
 
 
@@ -37,8 +46,58 @@ def test_the_limit_ends_with_the_queue():
     backpressure = Backpressure()
     list(turns(backpressure, 2e-3, 5))
     assert backpressure.write_seconds > 0
-    backpressure.update(0, 0, 0.0)
+    backpressure.update(0, 0, 0, 0.0)
     assert backpressure.write_seconds == 0
+
+
+def test_documents_that_take_several_slices_do_not_limit_idle_writers():
+    backpressure = Backpressure()
+    for number in range(200):
+        backpressure.update(100 - number // 5, 100, number % 5 == 4, SLICE_SECONDS)
+    assert backpressure.write_seconds == 0
+
+
+def counts(searcher):
+    while searcher.indexes.read_changes():
+        pass
+    queued = searcher.indexes.queued(AWAITED)
+    searcher.indexes.update(math.inf)
+    return queued, searcher.indexes.keys_written, searcher.indexes.keys_indexed
+
+
+def test_only_own_writes_to_defined_indexes_count(searcher, monkeypatch):
+    monkeypatch.setattr(indexes, "REUSED_DOCUMENTS_MIN", 1)
+    searcher.create("SCHEMA g TAG")
+    assert searcher.keys() == []
+    for key in "aab":
+        searcher.hset(key, g=1)
+    assert counts(searcher) == (2, 2, 2), "neither steps nor repeated keys"
+
+    with open_store(2, now_ms=searcher.store.wall_ms()) as neighbour:
+        Searcher(neighbour).hset("c", g=1)
+        for batch in neighbour.changes(searcher.store.applied):
+            searcher.store.apply(batch)
+    assert counts(searcher) == (1, 2, 3)
+
+    searcher.indexes.follow({})
+    assert searcher.indexes.dropped
+    searcher.hset("d", g=1)
+    assert counts(searcher) == (0, 2, 3)
+
+
+def test_a_read_does_not_wait_behind_limited_writers(tmp_path):
+    with ticking(tmp_path) as host, ExitStack() as stack:
+        reader, *writers = (stack.enter_context(host.connect()) for _ in range(11))
+        host.frontend.limit_writes(2e-9)
+        for writer in writers:
+            writer.send(request("INCR", "n") * 20)
+        for _ in range(20):
+            host.frontend.tick()
+        reader.send(request("GET", "n") + request("PING") + request("INCR", "other"))
+        for _ in range(3):  # a tick that the scheduler interrupts has no time left
+            host.frontend.tick()
+        assert len(reader.arrived()) == 2
+        assert all(writer.arrived() for writer in writers), "writers take turns"
 
 
 def test_a_limited_tick_runs_one_write_but_many_reads(tmp_path):
