@@ -373,8 +373,9 @@ class Indexes:
                     self._unoptimized[entry] = None
 
     def _step(self, entry: Entry, work: Callable[[], bool]) -> bool:
-        assert entry.indexer is not None
-        handled = (awaited := entry.indexer.queues[AWAITED]).handled
+        indexer = entry.indexer
+        assert indexer is not None
+        handled = (awaited := indexer.queues[AWAITED]).handled
         try:
             worked = work()
         except EverwriteError:
