@@ -10,7 +10,7 @@ from everwrite.server.replication.protocol.session cimport Session
 cdef class Forwards:
     cdef readonly uint64_t sent, lost
     cdef object _region, _peers, _emit
-    cdef dict _links, _under_way, _blocked, _sessions
+    cdef dict _links, _under_way, _blocked, _sessions, _retiring, _served_until
 
     cpdef list send(self, double now, node, forward)
     cpdef list answer(self, connection, number, bytes replies, bint more=*, refused=*)

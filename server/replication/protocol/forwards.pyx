@@ -6,6 +6,7 @@ Sans-I/O: methods hand effects to `emit`. What a request holds is the tick's (fo
 Invariants:
 - Each request ends once, with a `Forwarded` that says so (`more` False) or with a `ForwardLost`.
 - A request's timeout includes its time in the network, and one that arrives after it is refused.
+- A link that is being retired takes no new request at either end, so that closing it loses none.
 """
 
 cimport cython
@@ -33,6 +34,9 @@ PIECE_BYTES = 256 << 10
 # The series of forwarded commands, which keep their order. Every other request has a series of its own below this one,
 # and an answer's is the number of its request.
 cdef object REQUESTS = -1
+# The refusal that tells a peer to stop using a link. Releases before 0.6 only try another node.
+cdef str RETIRING = "the connection is about to close"
+cdef double RETIRE_SECONDS_MAX = 5.0
 
 cdef Py_ssize_t _piece_bytes = PIECE_BYTES
 cdef int BLOCKING = request_flags.BLOCKING
@@ -58,6 +62,9 @@ cdef class Forwards:
         self._blocked = {}
         # The sessions on which commands go, by node, as long as no link is lost.
         self._sessions = {}
+        # By connection: since when either end retires it, and the latest deadline of another region's requests on it.
+        self._retiring = {}
+        self._served_until = {}
 
     # -- requests of this node --------------------------------------------------------------------
 
@@ -95,7 +102,8 @@ cdef class Forwards:
         links = (peer.receiver,) if peer.region == self._region else (peer.receiver, peer.sender)
         for link in links:
             if link is not None and link.session.hello is not None and link.session.connection in self._links:
-                return link
+                if link.session.connection not in self._retiring:
+                    return link
         return None
 
     def reachable(self, known=()):
@@ -111,9 +119,21 @@ cdef class Forwards:
                 found[peer.region].append(called(self._region, peer))
         return {region: sorted(nodes) for region, nodes in found.items()}
 
+    def retire(self, double now, connection):
+        """Stop using a link to another region. Returns whether to close it now; else call this again later."""
+        if now >= self._retiring.setdefault(connection, now) + RETIRE_SECONDS_MAX:
+            return True
+        return not self._under_way.get(connection) and now >= self._served_until.get(connection, now)
+
+    def is_retiring(self, connection):
+        """Whether a link takes no more requests."""
+        return connection in self._retiring
+
     def link_lost(self, connection):
         """A connection is over: nothing more is answered there, and its blocking commands are cancelled."""
         self._sessions.clear()
+        self._retiring.pop(connection, None)
+        self._served_until.pop(connection, None)
         for number in sorted(self._under_way.pop(connection, ())):
             self.lost += 1
             self._emit(ForwardLost(number, sent=True))
@@ -131,6 +151,12 @@ cdef class Forwards:
             return
         if session.identity is None or (session.identity.region != self._region and kind not in ACROSS):
             raise PeerError(f"{session.who} has forwarded requests, but is of another region", cause="illegal_message")
+        if kind != COMMANDS and session.identity.region != self._region:
+            until = now + forward.timeout_ms / 1000.0
+            self._served_until[session.connection] = max(until, self._served_until.get(session.connection, until))
+            if session.connection in self._retiring:
+                self._decline(session, forward, RETIRING)
+                return
         if sent_us := forward.sent_us:
             late_us = max(0, session.clock.age_us(now) - sent_us)
             left_ms = <int64_t>forward.timeout_ms - late_us // 1000
@@ -155,6 +181,8 @@ cdef class Forwards:
             )
         if not message.more:
             waiting.remove(message.number)
+        if message.refused == RETIRING:
+            self._retiring.setdefault(session.connection, session.heard_at)
         self._emit(ForwardAnswered(session.connection, message))
 
     def refuse(self, connection, reason):

@@ -107,11 +107,11 @@ class LinkDriver:
         peer = self.links.peer_of[session.connection]
         if isinstance(link, Sender):
             self.guard(now, link, self._carry, now, link)
-        elif self.gateways.follows(peer):
+        elif self.gateways.follows(peer) and not self.links.forwards.is_retiring(session.connection):
             self.relays.arrange(now, peer, link)
             frame = link.remind(self.path.committed) if self.gateways.anywhere else None
             self.path.send(link, [frame] if frame is not None else [])
-        else:
+        elif peer.former or self.links.forwards.retire(now, session.connection):
             self.links.close(now, link, STANDBY, "another node of its region follows this node")
         return session.connection in self.path.links
 

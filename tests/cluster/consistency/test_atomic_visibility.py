@@ -53,7 +53,7 @@ def run(node: Node, *commands: Command) -> Any:
     """The reply to the last command, on a new connection; none may fail."""
     with closing(Client()) as client:
         replies = client.call(node, *commands)
-    assert not any(isinstance(reply, Exception) for reply in replies), replies
+    assert not any(isinstance(reply, Exception) for reply in replies), [str(reply) for reply in replies]
     return replies[-1]
 
 

@@ -10,9 +10,11 @@ import msgspec
 import pytest
 
 from everwrite.server.common.placement.topology import Place, gateway_of
+from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire import codec
-from everwrite.server.replication.protocol.wire.messages import Batch
+from everwrite.server.replication.protocol.wire.messages import Batch, Forward
+from everwrite.server.replication.protocol.wire.request_kinds import HOME
 from tests.support.doubles.fake_store import Envelope
 from tests.support.replication import Network, Node, converged, errors, regions_of
 from tests.support.sampling import seeds
@@ -179,6 +181,56 @@ def test_another_node_takes_over_from_a_gateway_that_dies_and_gives_back_what_it
     assert 111 <= passages(network, author, "us", "eu") <= 2 * 111 - 80
     assert passages(network, author, "us", "ap") == 111
     assert all(errors(node).get("gap", 0) == 0 for node in network.nodes.values())
+
+
+def ask(asking: Node, serving: Node, number: int) -> None:
+    request = Forward(number, HOME, 0, 2, 1000, 1, b"write")
+    asking.perform(asking.replicator.forwards.send(asking.network.now, str(serving.identity), request))
+
+
+def stand_in() -> tuple[Network, Node, Node, Node]:
+    """A node, its gateway, which is down, and the stand-in, whose link is the only one between it and that node."""
+    network = regions_of(3)
+    for author in members(network, "us"):
+        first = gateway(network, author, "eu")
+        first.halt()
+        network.run(5.0)
+        second = gateway(network, author, "eu")
+        if author not in followers(network, second, "us"):
+            return network, author, first, second
+        first.boot()
+        network.run(5.0)
+    raise AssertionError("every stand-in has a second link")
+
+
+@pytest.mark.parametrize("direction", ["outbound", "inbound"])
+def test_a_gateway_that_gives_back_a_link_loses_no_request(direction: str) -> None:
+    network, author, first, second = stand_in()
+    asking, serving = (second, author) if direction == "outbound" else (author, second)
+    executed = []
+    for number in range(100):
+        if number == 5:
+            first.boot()
+        ask(asking, serving, number)
+        network.run(0.1)
+        while serving.forwards and serving.forwards[0].forward.number < number - 2:  # each takes a while
+            effect = serving.forwards.pop(0)
+            executed.append(effect.forward.number)
+            serving.perform(serving.replicator.forwards.answer(effect.connection, effect.forward.number, b"done"))
+    assert followers(network, author, "eu") == [first]
+    assert not [each for each in asking.forwards if isinstance(each, ForwardLost) and each.sent]
+    answers = [each.answer for each in asking.forwards if isinstance(each, ForwardAnswered)]
+    assert [each.number for each in answers if not each.refused] == executed != []
+    assert len(asking.forwards) == 100, "the others were refused or not sent"
+
+
+def test_an_unanswered_request_does_not_keep_a_link_that_is_given_back() -> None:
+    network, author, first, second = stand_in()
+    ask(second, author, 1)
+    first.boot()
+    network.run(12.0)
+    assert followers(network, author, "eu") == [first]
+    assert second.forwards == [ForwardLost(1, sent=True)]
 
 
 def settled_but(network: Network, away: Node) -> bool:
