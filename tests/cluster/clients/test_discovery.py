@@ -113,7 +113,7 @@ def test_a_sharded_region_without_slots_has_one_primary_that_serves_every_key(tm
             for tag in range(40):
                 with cluster.pipeline(transaction=True) as transaction:
                     assert transaction.incr(f"{{{tag}}}:a").incr(f"{{{tag}}}:b").execute() == [1, 1]
-        assert "480 keys | 16384 slots | 4 slaves" in check_cluster(region.nodes[1])
+        eventually(lambda: "480 keys | 16384 slots | 4 slaves" in check_cluster(region.nodes[1]))
 
 
 def test_a_leader_that_stops_announces_its_successor(tmp_path):

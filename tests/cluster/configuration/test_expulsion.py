@@ -138,6 +138,7 @@ def test_a_region_that_shares_its_keys_out_gives_up_what_each_node_has(tmp_path:
         with closing(node.client()) as client:
             client.mset(dict.fromkeys(keys, 10))
         eventually(lambda: counted(there) == [b"10"] * 60, what="the other region has them")
+        eventually(lambda: "event=bootstrapped" in node.background.output(), what="it can serve without its peers")
         here.stop()
         clients = [each.client() for each in there.nodes]
         for number, key in enumerate(keys[:40]):

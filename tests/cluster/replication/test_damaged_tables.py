@@ -395,6 +395,9 @@ def test_a_node_starts_whole_after_damage_to_any_file(region, tmp_path, fault):
             if "IDENTITY" in patterns:
                 assert (data / "damaged").exists()
             shutil.rmtree(data / "damaged", ignore_errors=True)
+    assert "delete that directory" in command(node, "repair", "--thorough", check=False).stderr
+    for journal in data.glob("conflicts.damaged-*"):
+        shutil.rmtree(journal)
     command(node, "repair", "--thorough")
 
 
@@ -403,7 +406,6 @@ def test_a_node_without_partitions_starts_after_losing_its_table(tmp_path):
     with running_region(tmp_path, 1, api=1) as region:
         node = region.api[0].wait_ready()
         fill(node)
-        eventually(lambda: "refetch" in node.background.output())
         table = only_table(node)
         node.end()
         table.unlink()
@@ -421,7 +423,7 @@ def test_the_only_node_of_a_region_names_steps_that_recover_its_data(tmp_path, p
             stack.callback(each.end)
             each.start()
         fill(node.wait_ready())
-        eventually(lambda: metric(far, "keys") == len(VALUES) + 2 and "refetch" in node.background.output())
+        eventually(lambda: metric(far, "keys") == len(VALUES) + 2 and "bootstrapped" in node.background.output())
         only_table(node)
         far.end()
         with node.client() as client:

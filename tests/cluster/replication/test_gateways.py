@@ -90,9 +90,12 @@ def settle(clients: Clients, counts: int) -> None:
         return all(int(client.get("count:0") or 0) == counts for client in clients.values())
 
     eventually(agree, seconds=60.0, what="every node has every increment")
-    first, *others = (contents(client) for client in clients.values())
-    assert len(first) > counts
-    assert all(other == first for other in others)
+
+    def same() -> bool:
+        first, *others = (contents(client) for client in clients.values())
+        return len(first) > counts and all(other == first for other in others)
+
+    eventually(same, what="the rest of the last pipelines has reached every node")
 
 
 @pytest.mark.soak
