@@ -9,10 +9,10 @@ import argparse
 import gc
 import itertools
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -49,12 +49,16 @@ class RoomyDisk:
 
     def __init__(self, number: int) -> None:
         self.number = number
+        self._files = MemoryFiles()
 
     def open(self, now_ms: int) -> EngineStore:
         sizes = {"memtable_bytes": 8 << 20, "segment_bytes": 1 << 20}
         return EngineStore(
-            everwrite.open("/data", files=MemoryFiles(), background=False, store_id=self.number, now_ms=now_ms, **sizes)
+            everwrite.open("/data", files=self._files, background=False, store_id=self.number, now_ms=now_ms, **sizes)
         )
+
+    def crash(self, _store: EngineStore) -> None:
+        self._files.crash("all")
 
 
 class CountingNode(Node):
@@ -64,6 +68,10 @@ class CountingNode(Node):
     polls_all = False  # as if it were always troubled
     timer_delay = 0.0  # as its health agent measures it
 
+    @cached_property
+    def files(self) -> defaultdict[str, RingMemory]:
+        return defaultdict(RingMemory)
+
     def make_replica(self) -> Any:
         return self.store.database
 
@@ -71,7 +79,8 @@ class CountingNode(Node):
         region = self.identity.region
         names = sorted(each.identity.node for each in (self, *self.peers) if each.identity.region == region)
         ring = initial_ring(region, [*map(RingNode, names)], PARTITIONS_MIN, min(3, len(names)))
-        return RingSetup(ring, PARTITIONS_MIN, RingMemory(), RingMemory(), self.replica, version=RingMemory())
+        files = self.files
+        return RingSetup(ring, PARTITIONS_MIN, files["ring"], files["votes"], self.replica, version=files["features"])
 
     def begin(self) -> None:
         self.calls: dict[int, Callable[[Outcome], object]] = {}
@@ -84,7 +93,7 @@ class CountingNode(Node):
         )  # fmt: skip
         agent._nursery, plan = mock.Mock(), agent._polling.plan
         agent._polling.plan = lambda *args, troubled, idle: plan(*args, troubled=troubled or self.polls_all, idle=idle)
-        self.world.after(LOOK_SECONDS, self.beat)
+        self.world.after(LOOK_SECONDS, self.beat, self.life)
 
     def catch_up(self, left_out) -> bool:
         begun = self.replicator.filling.catch_up(left_out)
@@ -96,11 +105,13 @@ class CountingNode(Node):
         near = [peer.node for peer in replicator.membership.members() if replicator.region.is_alive(self.steady, peer)]
         return {**replicator.forwards.reachable(), self.identity.region: near}
 
-    def beat(self) -> None:
+    def beat(self, life: int) -> None:
+        if life != self.life:
+            return
         if self.awake:
             self.enter()
             self.agent._beat(self.timer_delay)
-        self.world.after(LOOK_SECONDS, self.beat)
+        self.world.after(LOOK_SECONDS, self.beat, self.life)
 
     def call(self, node: str, kind: int, payload: bytes, seconds: float, done: Callable[[Outcome], object]) -> None:
         self.calls[number := next(self.numbers)] = done
