@@ -10,8 +10,7 @@ Vectors say what a node should hold, digests what it does: one whose region was 
 from __future__ import annotations
 
 import logging
-import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from everwrite.api.database import Database
@@ -29,11 +28,9 @@ STUCK_SECONDS: Final = 5.0
 # Others may be unable to compare, as with a full disk: that mustn't keep a region out of service for ever.
 PATIENCE_SECONDS: Final = 120.0
 PASSES_MAX: Final = 4
-# A region that is behind for longer is left out of a comparison, which would send it its backlog a second time.
-LAGGING_SECONDS: Final = 10.0
 
-# Begins a comparison with all others but these regions, of `Filling.catching_up`. False: it can't now.
-Compare = Callable[[Collection[str]], bool]
+# Begins a comparison with all others, of `Filling.catching_up`. False: it can't now.
+Compare = Callable[[], bool]
 
 
 class Arrears:
@@ -66,7 +63,7 @@ class Arrears:
             self._come, self._come_at = come, now
         senders = {peer.origin for peer in peers if peer.receiver is not None}
         stuck = now - self._come_at >= STUCK_SECONDS and any(origin not in senders for origin in wanted)
-        if stuck and not self._awaited and self._compare(()):
+        if stuck and not self._awaited and self._compare():
             self._awaited = missing
         names = origin_names(self._store) if wanted else {}
         return tuple(sorted({names[origin][0] if origin in names else "another region" for origin in wanted}))
@@ -101,10 +98,10 @@ class Arrears:
         comparison = self._replicator.filling.catching_up
         if not self._awaited or comparison.running:
             return
-        incomplete = comparison.broken_off() | comparison.cut_short  # `Agreement` shares the comparison
+        incomplete = comparison.broken_off() | comparison.cut_short
         self._awaited = {region: had for region, had in self._awaited.items() if region not in incomplete}
         # Neighbours that were compared first have yet to get what has come from the others.
-        self._repeated = bool(self._awaited) and not self._repeated and self._compare(())
+        self._repeated = bool(self._awaited) and not self._repeated and self._compare()
         if not self._repeated:
             self._brought = merge(self._brought, *self._awaited.values())
             self._awaited, self._come_at = {}, now
@@ -114,7 +111,7 @@ class Agreement:
     """A comparison by Merkle digests with all others, each time that this node's region recovers.
 
     What differs is joined on the way. It is given up, with a warning, after PATIENCE_SECONDS in which no partition was
-    finished, or after PASSES_MAX passes. `compare` begins `comparison`.
+    finished and no awaited backlog advanced, or after PASSES_MAX passes. `compare` begins `comparison`.
     """
 
     def __init__(self, comparison: Repairs, compare: Compare) -> None:
@@ -122,46 +119,35 @@ class Agreement:
         self._compare = compare
         self._awaited = self._owed = self._begun = False
         self._passes = 0
-        # How many partitions are left, and since when.
-        self._left = 0
-        self._left_at = 0.0
-        self._lagging_since = math.inf
-        # One pass of a recovery may be void: it has dropped a region whose backlog may yet end soon.
-        self._is_void = self._has_voided = False
+        # How many partitions are left and how often jobs were postponed, and since when.
+        self._progress = 0, 0
+        self._progress_at = 0.0
 
-    def look(self, now: float, *, awaited: bool, level: bool, lagging: Collection[str] = ()) -> bool:
+    def look(self, now: float, *, awaited: bool, level: bool) -> bool:
         """See to the comparison; whether it is yet to end.
 
-        `awaited`: the region counts as recovering for others. `level`: the logs have brought what they can; a
-        comparison before that would fetch it all a second time. `lagging`: the other regions that are not level.
+        `awaited`: the region counts as recovering for others. `level`: the logs have brought what they can.
         """
         if awaited != self._awaited:
             self._awaited = self._owed = awaited
-            self._begun, self._passes, self._left_at, self._lagging_since = False, 0, now, math.inf
-            self._is_void = self._has_voided = False
+            self._begun, self._passes, self._progress_at = False, 0, now
         if not self._owed:
             return False
         comparison = self._comparison
-        self._lagging_since = min(self._lagging_since, now) if lagging else math.inf
-        stays_behind = now >= self._lagging_since + LAGGING_SECONDS
-        if lagging and self._begun and (stays_behind or self._is_void or not self._has_voided):
-            comparison.leave_out(lagging)  # its first reports came from nodes that did not know of the backlog yet
-            if not self._has_voided:
-                self._is_void = self._has_voided = not stays_behind
-        if comparison.left != self._left or not (level or self._begun):
-            self._left, self._left_at = comparison.left, now
+        progress = comparison.left, comparison.postponed
+        if progress != self._progress or not (level or self._begun):
+            self._progress, self._progress_at = progress, now
         if self._begun and (result := comparison.result()) is not None:
             # Neighbours that were compared first have yet to get what has come from the others.
             again = bool(comparison.broken_off()) or (self._passes == 1 and result[1] > 0)
-            self._passes -= self._is_void
-            self._begun, self._owed, self._is_void = False, again or self._is_void, False
-        elif now - self._left_at >= PATIENCE_SECONDS or (not self._begun and self._passes >= PASSES_MAX):
+            self._begun, self._owed = False, again
+        elif now - self._progress_at >= PATIENCE_SECONDS or (not self._begun and self._passes >= PASSES_MAX):
             logger.warning(
                 "anti-entropy did not finish, and the region recovers without it; "
                 "`everwrite repair` shows the failing peers [event=comparison_given_up]"
             )
             self._owed = False
         elif level and not self._begun:
-            self._begun = (not lagging or stays_behind) and self._compare(lagging)
+            self._begun = self._compare()
             self._passes += self._begun
         return self._owed

@@ -354,12 +354,12 @@ class Health:
             witnesses = [own]
         else:
             witnesses = [name for name, each in self._standings.items() if name != own and each.state not in _AWAY]
-            if not self.is_behind(now, own):
+            if not self._is_behind(now, own):
                 # Both sides of a cut compare, and the one that has the clients is the slower one.
                 witnesses = [name for name in witnesses if name not in self._away_too]
         return any(each.stores and own in each.returning for name in witnesses for each in self.fresh(now, name))
 
-    def is_behind(self, now: float, region: str) -> bool:
+    def _is_behind(self, now: float, region: str) -> bool:
         """Whether a node of a region reports that logs or resyncs have yet to bring it writes."""
         return any(each.lacks or each.lag_seconds > BEHIND_SECONDS for each in self.fresh(now, region))
 

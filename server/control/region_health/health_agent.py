@@ -301,9 +301,7 @@ class HealthAgent:
         self.health.set_unlinked(self._evidence.unlinked())
         self._lacks = self._evidence.lacks()
         level = not self._lacks and self._evidence.lag_seconds() <= BEHIND_SECONDS
-        awaited = self.health.is_awaited(now)
-        lagging = [name for name in regions if awaited and name != self._region and self.health.is_behind(now, name)]
-        self._comparing = self._evidence.comparing(awaited=awaited, level=level, lagging=lagging)
+        self._comparing = self._evidence.comparing(awaited=self.health.is_awaited(now), level=level)
         report = self._report(now)
         self.found = report.finding, report.reasons
         if report.stores and self.slow_disk.update(now, report.fsync_seconds, self._evidence.replicas()[0]):

@@ -10,7 +10,6 @@ import trio
 import everwrite
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.control.region_health.catch_up import Agreement, Arrears, Compare
-from everwrite.server.control.region_health.health import BEHIND_SECONDS
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.replicator.replication import Replicator
@@ -25,7 +24,7 @@ class LocalEvidence:
         self,
         store: everwrite.Database,
         replicator: Replicator,
-        compare: Compare = lambda _left_out: False,
+        compare: Compare = lambda: False,
         clock_reasons: Callable[[], list[str]] = list,
     ) -> None:
         self._store = store
@@ -96,22 +95,9 @@ class LocalEvidence:
         """See to it that the node gets all that others had when it met them; where that was written which it lacks."""
         return self._arrears.look(trio.current_time()) if self.stores else ()
 
-    def comparing(self, *, awaited: bool, level: bool, lagging: Collection[str]) -> bool:
+    def comparing(self, *, awaited: bool, level: bool) -> bool:
         """Whether the node has yet to compare its data with the others; starts that. See `Agreement.look`."""
-        lagging = {*lagging, *self._regions_with_backlog()} if awaited else lagging
-        return self.stores and self._agreement.look(trio.current_time(), awaited=awaited, level=level, lagging=lagging)
-
-    def _regions_with_backlog(self) -> set[str]:
-        """The other regions that lag behind this one's logs. Acknowledgements show that before any report does."""
-        applied, own = self._store.applied, self._replicator.identity.region
-        origins = [self._store.origin, *(peer.origin for peer in self._replicator.membership.members() if peer.origin)]
-        oldest = {origin: applied.get(origin, 0) - (int(BEHIND_SECONDS * 1000) << 16) for origin in origins}
-        return {
-            peer.region
-            for peer in self._replicator.peers
-            if peer.region != own and peer.sender is not None and peer.sender.session.hello is not None
-            if any(peer.sender.acked.get(origin, 0) < timestamp for origin, timestamp in oldest.items())
-        }
+        return self.stores and self._agreement.look(trio.current_time(), awaited=awaited, level=level)
 
     def behind(self) -> dict[str, tuple[float, int]]:
         """By how many seconds and changes the node is behind each other region, by the last word from there.

@@ -377,7 +377,7 @@ REPLICATION: Final[Mapping[str, Family]] = {
     "reconciliations_working": _gauge("reconciliations_working", "Reconciliation messages being processed."),
     "reconciliations_finished": _counter("reconciliations", "Completed reconciliations that this node initiated."),
     "reconciliations_unfinished": _counter(
-        "reconciliations_unfinished", "Reconciliations that were aborted and restarted."
+        "reconciliations_unfinished", "Reconciliations that were aborted or postponed, and restarted."
     ),
     "reconciliations_answered": _counter("reconciliation_answers", "Reconciliation requests served for other nodes."),
     "reconciliations_refused": _counter(

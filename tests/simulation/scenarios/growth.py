@@ -95,8 +95,8 @@ class CountingNode(Node):
         agent._polling.plan = lambda *args, troubled, idle: plan(*args, troubled=troubled or self.polls_all, idle=idle)
         self.world.after(LOOK_SECONDS, self.beat, self.life)
 
-    def catch_up(self, left_out) -> bool:
-        begun = self.replicator.filling.catch_up(left_out)
+    def catch_up(self) -> bool:
+        begun = self.replicator.filling.catch_up()
         self.perform(self.replicator.part_changed(self.steady))
         return begun
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import trio
@@ -46,7 +46,7 @@ class FakeEvidence:
     def lacks(self) -> tuple[str, ...]:
         return ()
 
-    def comparing(self, *, awaited: bool, level: bool, lagging: Collection[str]) -> bool:
+    def comparing(self, *, awaited: bool, level: bool) -> bool:
         return False
 
     def traffic(self) -> dict[tuple[str, str], float]:

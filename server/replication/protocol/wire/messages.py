@@ -327,6 +327,7 @@ class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
     """The answer to a `Reconcile`. Empty: there is none now, and the reconciliation is over.
 
     The first answer has the speaker's `known` positions and log `prefixes`; see leadership/positions.py.
+    `applied` (None from release 0.5) and `resync_batches` show its backlog; see replicator/repair/backlog_waits.py.
     """
 
     number: Unsigned
@@ -335,6 +336,8 @@ class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
     transactions: Vector = {}
     prefixes: LogPrefixes | None = None
     uncommitted: LogPrefixes = []
+    applied: Vector | None = None
+    resync_batches: Unsigned = 0
 
 
 class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):

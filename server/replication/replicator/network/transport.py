@@ -14,7 +14,7 @@ import math
 import random
 import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from typing import Final, Protocol, TypeVar
@@ -211,9 +211,9 @@ class Transport:
         self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
 
-    def catch_up(self, left_out: Collection[str]) -> bool:
+    def catch_up(self) -> bool:
         """Have this node get what others have; see `Filling.catch_up`."""
-        begun = self.replicator.filling.catch_up(left_out)
+        begun = self.replicator.filling.catch_up()
         self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
 

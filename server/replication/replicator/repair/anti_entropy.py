@@ -14,6 +14,7 @@ from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.peer import Peer, called
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.repair.backlog_waits import BacklogWaits
 from everwrite.server.replication.replicator.repair.scheduler import Queue, connected_peers
 
 __all__ = ["Comparisons"]
@@ -35,8 +36,11 @@ class Comparisons:
         self._settings = settings
         self._rng = rng
         self._filled = filled
+        self._waits = BacklogWaits(membership, settings)
         # A node that no longer holds a partition may have purged it, and would keep what it got now for ever.
-        self.queue = Queue(lambda name: filled if "/" in name else self._common(name), self._count)
+        self.queue = Queue(
+            lambda name: filled if "/" in name else self._common(name), self._count, self._waits.postpones
+        )
         self._at: dict[str, float] = {}  # when all of it is due again
         # Nodes that aren't there, and since when; those that have to be compared with once they are.
         self._gone_since: dict[str, float] = {}
@@ -50,6 +54,7 @@ class Comparisons:
 
     def _count(self, name: str, partitions: frozenset[int], result: Reconciled) -> None:
         self.compared += len(partitions)
+        self._waits.job_finished(name)
 
     def _add(self, name: str, partitions: Iterable[int]) -> None:
         if self._membership.database is not None:

@@ -30,6 +30,7 @@ from everwrite.server.replication.protocol.system_entries import FilledEntry, fi
 from everwrite.server.replication.protocol.wire.messages import Message, Reconcile, Reconciling, RingState
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.repair.anti_entropy import Comparisons
+from everwrite.server.replication.replicator.repair.backlog_waits import BacklogWaits
 from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.repair.fills import Fills
 from everwrite.server.replication.replicator.repair.hand_off import HandOff
@@ -91,7 +92,8 @@ class Filling:
         self._survey = Survey(store, membership, settings.leaving_patience)
         self._comparisons = Comparisons(membership, settings, rng, self._filled)
         # What an operator asks for, what a proof needs, and what a node that was away does.
-        self.repairs, self.proofs, self.catching_up = (Repairs(membership, self._filled) for _ in range(3))
+        self.repairs, self.proofs = Repairs(membership, self._filled), Repairs(membership, self._filled)
+        self.catching_up = Repairs(membership, self._filled, BacklogWaits(membership, settings))
         queues = [each.queue for each in (self._survey, self.repairs, self.proofs, self.catching_up, self._comparisons)]
         self._scheduler = Scheduler(
             membership, reconciliations, [self._fills, self._hand_off, *queues], settings.reconcile_retry,
@@ -278,10 +280,10 @@ class Filling:
         self._wake = True
         return self.repairs.start(dry_run=dry_run, thorough=thorough)
 
-    def catch_up(self, left_out: Collection[str] = ()) -> bool:
-        """Begin `catching_up`, a comparison that brings this node what others have, except for these regions."""
+    def catch_up(self) -> bool:
+        """Begin `catching_up`, a comparison that brings this node what others have."""
         self._wake = True
-        return self.catching_up.start(left_out=left_out)
+        return self.catching_up.start()
 
     def refill(self, now: float, partitions: Collection[int]) -> None:
         """Fill these partitions again, so that the caller may drop keys of them. Raises StorageError."""

@@ -41,6 +41,7 @@ from everwrite.server.replication.protocol.sender import REPAIRS_SHARE, Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import LogPrefixes, Reconcile, Reconciling
 from everwrite.server.replication.replicator.background_pace import STEP_INTERVAL, BackgroundPace
+from everwrite.server.replication.replicator.repair.backlog_waits import resync_batches
 from everwrite.storage.checked_table import is_damage
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ else:
     reconcile = LazyModule("everwrite.reconcile")
     reconcile_messages = LazyModule("everwrite.api.reconcile_messages")
 
-__all__ = ["Reconciliations"]
+__all__ = ["MustStop", "Reconciliations"]
 
 # A peer that is there and doesn't answer for so long has forgotten the question; it may have to look at all its keys.
 ANSWER_SECONDS: Final = 600.0
@@ -60,6 +61,8 @@ COMMIT_INTERVAL: Final = 0.01
 UNSEALABLE_SECONDS: Final = 0.1
 
 Done = Callable[[float, Reconciled | None], None]
+# Whether a conversation must end unfinished, given the time, its link and the last answer.
+MustStop = Callable[[float, Receiver, Reconciling], bool]
 
 
 @dataclass(slots=True)
@@ -72,7 +75,7 @@ class _Asking:
     thorough: bool
     partitions: bytes
     ahead: bool
-    is_cancelled: Callable[[], bool]
+    must_stop: MustStop
     prefixes: LogPrefixes | None = None  # the peer's, when the conversation began
 
 
@@ -186,18 +189,15 @@ class Reconciliations:
         *,
         thorough: bool,
         ahead: bool = False,
-        is_cancelled: Callable[[], bool] = lambda: False,
+        must_stop: MustStop = lambda now, link, answer: False,
     ) -> None:
-        """Run an initiator against the peer of a link, which answers once it has applied `after`.
-
-        Once it `is_cancelled`, the conversation ends unfinished after the next answer.
-        """
+        """Run an initiator against the peer of a link, which answers once it has applied `after`."""
         assert name not in self._asking, "one at a time"
         number, self._next_number = self._next_number, self._next_number + 1
         root = reconcile_messages.decode_message(question := initiator.start())
         partitions = root.partitions if isinstance(root, reconcile_messages.Root) else b""
         deadline = now + ANSWER_SECONDS
-        self._asking[name] = _Asking(number, link, initiator, done, deadline, thorough, partitions, ahead, is_cancelled)
+        self._asking[name] = _Asking(number, link, initiator, done, deadline, thorough, partitions, ahead, must_stop)
         self._queue(now, link, Reconcile(number, question, dict(after)))
 
     def take_answer(self, now: float, link: Receiver, message: Reconciling) -> None:
@@ -212,7 +212,8 @@ class Reconciliations:
             return
         asking.deadline = math.inf  # the next word is this node's
         portions = self._join(asking, message)
-        self._resume(now, _Work(link, message.number, portions, partial(self._go_on_asking, name, asking), now))
+        go_on = partial(self._go_on_asking, name, asking, message)
+        self._resume(now, _Work(link, message.number, portions, go_on, now))
 
     def _join(self, asking: _Asking, message: Reconciling) -> Generator[None, None, bytes | None]:
         self._admit(message)
@@ -253,12 +254,19 @@ class Reconciliations:
         return (yield from self._while_admitted(question, answering.responder.portions(question.payload)))
 
     def _go_on_asking(
-        self, name: str, asking: _Asking, now: float, payload: bytes | None, worked: bool, uncommitted: LogPrefixes
+        self,
+        name: str,
+        asking: _Asking,
+        answer: Reconciling,
+        now: float,
+        payload: bytes | None,
+        worked: bool,
+        uncommitted: LogPrefixes,
     ) -> None:
         if self._asking.get(name) is not asking:
             return
         self.uncommitted |= worked
-        if payload is None or asking.is_cancelled():
+        if payload is None or asking.must_stop(now, asking.link, answer):
             self._end(now, name, asking.initiator.result if worked and payload is None else None)
             return
         asking.deadline = now + ANSWER_SECONDS
@@ -408,9 +416,12 @@ class Reconciliations:
             self._answering.pop(link.session.connection, None)
         self.answered += 1
         self.uncommitted = True
-        self._queue(
-            now, link, Reconciling(number, payload or b"", known, self._transactions(payload), prefixes, uncommitted)
-        )
+        assert self._store is not None
+        answer = Reconciling(
+            number, payload or b"", known, self._transactions(payload), prefixes, uncommitted,
+            dict(self._store.applied), resync_batches(peer.receiver for peer in self._peers),
+        )  # fmt: skip
+        self._queue(now, link, answer)
 
     def _transactions(self, payload: bytes | None) -> dict[int, int]:
         """What the peer must apply before it takes a message; see state_gate.py."""

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
+from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.ring.membership import Membership
+from everwrite.server.replication.protocol.wire.messages import Reconciling
+from everwrite.server.replication.replicator.repair.backlog_waits import BacklogWaits
 from everwrite.server.replication.replicator.repair.scheduler import (
     Job,
     Queue,
@@ -20,6 +23,9 @@ from everwrite.server.replication.replicator.repair.scheduler import (
 )
 
 __all__ = ["Repairs"]
+
+# Another region whose backlog lasts longer is left out: it must not keep this one from recovering.
+LAGGING_SECONDS: Final = 10.0
 
 
 @dataclass(slots=True)
@@ -32,11 +38,15 @@ class _Comparison:
 
 
 class Repairs:
-    """The last repair, under way or over. `filled`: what this node has in full, kept up to date by whoever owns it."""
+    """The last repair, under way or over. `filled`: what this node has in full, kept up to date by whoever owns it.
 
-    def __init__(self, membership: Membership, filled: Collection[int]) -> None:
+    With `waits`, its jobs wait for the backlogs of logs and resyncs.
+    """
+
+    def __init__(self, membership: Membership, filled: Collection[int], waits: BacklogWaits | None = None) -> None:
         # A partition that was handed off meanwhile is for its new replicas to compare.
-        self.queue = Queue(lambda name: filled, self._compared)
+        self.queue = Queue(lambda name: filled, self._compared, self._postpones)
+        self._waits = waits
         self._membership = membership
         self._own = membership.identity
         self._filled = filled
@@ -45,29 +55,20 @@ class Repairs:
         self._there_at_first: set[str] = set()
         # Regions of which no node is connected with this one.
         self._regions_left_out: tuple[str, ...] = ()
-        # Those that `leave_out` has dropped before they were compared in full.
+        # Those that were dropped for their backlog before they were compared in full.
         self.cut_short: set[str] = set()
 
-    def start(
-        self,
-        *,
-        dry_run: bool = False,
-        thorough: bool = False,
-        after: Mapping[int, int] | None = None,
-        left_out: Collection[str] = (),
-    ) -> bool:
+    def start(self, *, dry_run: bool = False, thorough: bool = False, after: Mapping[int, int] | None = None) -> bool:
         """Begin a repair; False when one is under way already.
 
         `thorough`: what was deleted is compared, too, for which each key is looked at. `after`: how far others have to
-        have come first; then every replica that is connected is compared, in other regions, too. `left_out`: regions
-        that count as not connected.
+        have come first; then every replica that is connected is compared, in other regions, too.
         """
         if self.running:
             return False
         self._number += 1
         self.queue.template = Job(after=after or {}, thorough=thorough, dry_run=dry_run)
-        peers = connected_peers(self._membership)
-        connected = {name: peer for name, peer in peers.items() if peer.region not in left_out}
+        connected = connected_peers(self._membership)
         self.queue.reset(self._shares(connected, all_replicas=after is not None))
         self._comparisons = {name: _Comparison() for name in self.queue.pending()}
         self._there_at_first, self.cut_short = set(connected), set()
@@ -75,13 +76,6 @@ class Repairs:
         reached = {peer.region for peer in connected.values()}
         self._regions_left_out = tuple(sorted(known - reached))
         return True
-
-    def leave_out(self, regions: Collection[str]) -> None:
-        """Stop comparing with the nodes of these other regions."""
-        for name in self.queue.pending():
-            if (region := name.rpartition("/")[0]) in regions:
-                self.queue.cancel(name)
-                self.cut_short.add(region)
 
     def rings_changed(self) -> None:
         """Compare the partitions that peers have handed off with their new replicas instead."""
@@ -105,7 +99,27 @@ class Repairs:
         """How many partitions are yet to be compared, with all nodes together."""
         return sum(self.queue.pending().values())
 
+    @property
+    def postponed(self) -> int:
+        """How often a job has found a backlog that was still advancing."""
+        return 0 if self._waits is None else self._waits.postponed
+
+    def _postpones(self, now: float, name: str, link: Receiver, answer: Reconciling) -> bool:
+        if self._waits is None or not self._waits.postpones(now, name, link, answer):
+            return False
+        if (region := name.rpartition("/")[0]) and now >= self._waits.lagging_since(name) + LAGGING_SECONDS:
+            self._leave_out(region)
+        return True
+
+    def _leave_out(self, region: str) -> None:
+        for name in self.queue.pending():
+            if name.rpartition("/")[0] == region:
+                self.queue.cancel(name)
+                self.cut_short.add(region)
+
     def _compared(self, name: str, partitions: Collection[int], result: Reconciled) -> None:
+        if self._waits is not None:
+            self._waits.job_finished(name)
         if (comparison := self._comparisons.get(name)) is None:
             return  # the job began before its region was left out
         comparison.done |= set(partitions)

@@ -18,9 +18,11 @@ from everwrite.crdt.horizons import Horizon
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.replication.protocol.peer import Peer, called
 from everwrite.server.replication.protocol.protocol import State
+from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.ring.membership import Membership
+from everwrite.server.replication.protocol.wire.messages import Reconciling
 from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
-from everwrite.server.replication.replicator.repair.reconciliations import Reconciliations
+from everwrite.server.replication.replicator.repair.reconciliations import MustStop, Reconciliations
 
 __all__ = [
     "REPEAT_SECONDS",
@@ -57,7 +59,7 @@ class Job:
 
     on_done: Callable[[Reconciled], None] = lambda result: None
     on_failure: Callable[[], None] = lambda: None
-    is_cancelled: Callable[[], bool] = lambda: False  # it then fails
+    must_stop: MustStop = lambda now, link, answer: False  # it then fails
     on_horizon: Callable[[Horizon | Mapping[int, int]], None] | None = None
     after: Mapping[int, int] = field(default_factory=dict)
     thorough: bool = False
@@ -82,17 +84,19 @@ class Queue:
     """A caller that reconciles each added partition with its peer once, with the options of `template`.
 
     A pending partition is dropped when it is no longer in `eligible(name)`. `on_done(name, partitions, result)` follows
-    each finished job.
+    each finished job. A job fails, and is tried again, when `postpones(now, name, link, answer)`.
     """
 
     def __init__(
         self,
         eligible: Callable[[str], Collection[int]],
         on_done: Callable[[str, frozenset[int], Reconciled], None] = lambda name, partitions, result: None,
+        postpones: Callable[[float, str, Receiver, Reconciling], bool] = lambda now, name, link, answer: False,
     ) -> None:
         self.template = Job()
         self._eligible = eligible
         self._on_done = on_done
+        self._postpones = postpones
         self._pending: dict[str, set[int]] = {}
         self._cancelled: set[str] = set()
 
@@ -139,7 +143,10 @@ class Queue:
             pending.difference_update(partitions)
             self._on_done(name, partitions, result)
 
-        return replace(self.template, on_done=done, is_cancelled=lambda: name in cancelled)
+        def must_stop(now: float, link: Receiver, answer: Reconciling) -> bool:
+            return name in cancelled or self._postpones(now, name, link, answer)
+
+        return replace(self.template, on_done=done, must_stop=must_stop)
 
 
 class Scheduler:
@@ -193,7 +200,7 @@ class Scheduler:
             copies = job.thorough and not job.dry_run
             self._reconciliations.begin(
                 now, name, peer.receiver, initiator, job.after, ended,
-                thorough=copies, ahead=job.ahead, is_cancelled=job.is_cancelled,
+                thorough=copies, ahead=job.ahead, must_stop=job.must_stop,
             )  # fmt: skip
 
     def next_time(self) -> float | None:

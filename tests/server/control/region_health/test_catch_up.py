@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from everwrite.server.control.region_health.catch_up import (
-    LAGGING_SECONDS,
     PASSES_MAX,
     PATIENCE_SECONDS,
     STUCK_SECONDS,
@@ -28,18 +27,15 @@ class Comparison:
         self.begun = 0
         self.running = False
         self.left = 256
-        self.keys = 0
+        self.keys = self.postponed = 0
         self.gone = frozenset[str]()
         self.cut_short = set()
 
-    def begin(self, left_out) -> bool:
+    def begin(self) -> bool:
         self.begun += 1
-        self.left_out, self.cut_short = left_out, set()
+        self.cut_short = set()
         self.running = True
         return True
-
-    def leave_out(self, regions):
-        self.left_out, self.cut_short = regions, set(regions)
 
     def result(self) -> tuple[dict[str, frozenset[int]], int] | None:
         return None if self.running else ({}, self.keys)
@@ -107,7 +103,7 @@ def test_a_comparison_brings_nothing_from_a_region_that_it_has_left_out() -> Non
     node, _, comparison = arrears([peer("eu", EU, 2, {US: 90})])
     assert node.look(0.0) == node.look(6.0) == ("us",)
     for at in 7.0, 8.0:
-        comparison.leave_out(["eu"])
+        comparison.cut_short = {"eu"}
         comparison.running = False
         assert node.look(at) == ("us",)
     assert node.look(8.0 + STUCK_SECONDS) == ("us",)
@@ -153,35 +149,12 @@ def test_one_that_found_something_or_was_broken_off_is_repeated(gone: tuple[str,
     assert (comparing, comparison.begun) == (False, passes)
 
 
-@pytest.mark.parametrize("lagging", [(), ("eu",)])
-def test_a_region_with_a_backlog_is_awaited_briefly_and_then_left_out(lagging: tuple[str, ...]) -> None:
-    node, comparison = agreement()
-    assert all(node.look(at, awaited=True, level=True, lagging=("eu",)) for at in (100, 99 + LAGGING_SECONDS))
-    assert comparison.begun == 0
-    assert node.look(99.5 + LAGGING_SECONDS + len(lagging), awaited=True, level=True, lagging=lagging)
-    assert (comparison.begun, comparison.left_out) == (1, lagging)
-
-
-def test_a_backlog_that_is_reported_late_voids_one_comparison_and_leaves_the_next_if_it_stays() -> None:
-    node, comparison = agreement()
-    node.look(0, awaited=True, level=True)
-    node.look(0.5, awaited=True, level=True, lagging=("eu",))
-    assert comparison.left_out == ("eu",)
-    comparison.running = False
-    assert all(node.look(at, awaited=True, level=True) for at in (0.6, 0.7))
-    for at, lagging in (1, ("eu",)), (2, ()), (3, ("eu",)), (2 + LAGGING_SECONDS, ("eu",)):
-        node.look(at, awaited=True, level=True, lagging=lagging)
-    assert (comparison.begun, comparison.left_out) == (2, ())
-    node.look(3 + LAGGING_SECONDS, awaited=True, level=True, lagging=("eu",))
-    assert (comparison.begun, comparison.left_out) == (2, ("eu",))
-    comparison.running = False
-    assert not node.look(4 + LAGGING_SECONDS, awaited=True, level=True, lagging=("eu",))
-
-
-def test_a_comparison_is_waited_for_as_long_as_it_gets_on() -> None:
+@pytest.mark.parametrize(("compared", "postponed"), [(16, 0), (0, 1)])
+def test_a_comparison_is_waited_for_as_long_as_it_or_a_backlog_gets_on(compared: int, postponed: int) -> None:
     node, comparison = agreement()
     for step in range(5):
-        comparison.left -= 16
+        comparison.left -= compared
+        comparison.postponed += postponed
         assert node.look(step * PATIENCE_SECONDS, awaited=True, level=True)
     assert node.look(4.9 * PATIENCE_SECONDS, awaited=True, level=True)
     assert not node.look(5 * PATIENCE_SECONDS, awaited=True, level=True)

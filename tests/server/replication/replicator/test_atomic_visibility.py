@@ -172,50 +172,6 @@ def test_anti_entropy_waits_for_the_log(size: int, initiator: str) -> None:
     bank.run_until(lambda: not any(node.replicator.filling.repairs.running for node in bank.all), seconds=10.0)
 
 
-def test_a_region_can_be_left_out_of_a_running_comparison() -> None:
-    bank = Bank(1, 1, 1)
-    node = bank.all[0]
-    comparison = node.replicator.filling.catching_up
-    assert node.replicator.filling.catch_up()
-    comparison.leave_out(["b"])
-    node.call("part_changed")
-    bank.run_until(lambda: not comparison.running, seconds=10.0)
-    assert {name: len(partitions) for name, partitions in comparison.result()[0].items()} == {
-        "b/b0-0": 0,
-        "c/c0-0": PARTITIONS_MIN,
-    }
-    assert (comparison.broken_off(), comparison.cut_short) == (set(), {"b"})
-
-
-def test_leaving_a_region_out_ends_the_job_that_would_send_its_backlog() -> None:
-    bank = Bank(1, 1)
-    node, far = bank.all
-    for number in range(100):
-        node.db[b"%d" % number] = b"unsent"
-    comparison = node.replicator.filling.catching_up
-    assert node.replicator.filling.catch_up()
-    node.call("part_changed")
-    bank.run_until(lambda: node.count("reconciliations") == 1, seconds=1.0)
-    comparison.leave_out([far.identity.region])
-    bank.run_until(lambda: node.count("reconciliations") == 0, seconds=1.0)
-    assert (node.count("reconciliations_unfinished"), node.count("reconciliation_keys")) == (1, 0)
-    assert not comparison.running
-    assert not comparison.broken_off()
-
-
-def test_a_job_may_outlast_the_comparison_that_its_region_has_left() -> None:
-    bank = Bank(1, 1)
-    node = bank.all[0]
-    filling = node.replicator.filling
-    assert filling.catch_up()
-    node.call("part_changed")
-    assert filling.reconciliations.running()
-    filling.catching_up.leave_out(["b"])
-    assert filling.catch_up(["b"])
-    bank.run_until(lambda: not filling.reconciliations.running(), seconds=10.0)
-    assert filling.catching_up.result() == ({}, 0)
-
-
 def test_a_quorum_read_waits_for_the_log() -> None:
     quorum_read(3)
 

@@ -110,7 +110,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(RingState, epoch=UNSIGNED, filled=st.binary(max_size=512), unverified=st.binary(max_size=512)),
     st.builds(RingVote, payload=st.binary(max_size=1000)),
     st.builds(Reconcile, number=UNSIGNED, payload=st.binary(max_size=1000), after=VECTOR),
-    st.builds(Reconciling, number=UNSIGNED, payload=st.binary(max_size=1000)),
+    st.builds(Reconciling, number=UNSIGNED, payload=st.binary(max_size=1000), applied=st.none() | VECTOR),
     st.builds(Reroute, number=UNSIGNED, route=st.sampled_from(Route)),
     st.builds(Taken, size=UNSIGNED),
     st.builds(PartsTaken, number=UNSIGNED, name=UNSIGNED, count=UNSIGNED),

@@ -17,6 +17,7 @@ from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Reconcile, Reconciling
 from everwrite.server.replication.replicator.background_pace import SLOWDOWN_IDLE, BackgroundPace
+from everwrite.server.replication.replicator.repair import backlog_waits
 from tests.support.bootstrap import PARTITIONS, FillingNetwork, StoreNode
 from tests.support.replication import messages
 
@@ -63,7 +64,9 @@ def test_replicas_compare_at_intervals_and_mend_what_differs() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stops", [False, True])
-def test_many_keys_are_looked_at_in_portions(stops: bool) -> None:
+def test_many_keys_are_looked_at_in_portions(stops: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A report that is in flight after a pause would postpone a job, which counts as unfinished too.
+    monkeypatch.setattr(backlog_waits, "BACKLOG_MS", 60_000)
     network, one, other = pair(OFTEN)
     add_states(other, 5000, 10)
     events = 0
