@@ -179,7 +179,7 @@ class Repairs:
             "thorough": self.queue.template.thorough,
             "equal": not left and not any(each.found.keys for each in self._comparisons.values()),
             "nodes": nodes,
-            "regions_left_out": list(self._regions_left_out),
+            "regions_left_out": sorted({*self._regions_left_out, *self.cut_short}),
         }
 
     def _shares(self, connected: Collection[str], *, all_replicas: bool) -> dict[str, set[int]]:

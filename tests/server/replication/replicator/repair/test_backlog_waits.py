@@ -103,6 +103,7 @@ def test_a_region_with_a_long_backlog_is_left_out_and_named() -> None:
     status = catch_up(bank, writer)
     assert len(reader.db) < keys
     assert resent_keys(writer) < 3
+    assert status["regions_left_out"] == ["b"]
     assert not writer.replicator.filling.catching_up.broken_off()
     bank.reaches("b", writer, 30.0)
     status = catch_up(bank, writer)
