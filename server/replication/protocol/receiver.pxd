@@ -12,6 +12,7 @@ cdef class Receiver:
     cdef readonly Session session
     cdef readonly FailureDetector failure
     cdef readonly uint64_t applied_sequence, acked_sequence, batches, changes, pulls, resyncs, relays, relays_missed
+    cdef readonly uint64_t backlog_bytes  # that old batches and resyncs have added to the log
     cdef readonly double settle_at
     cdef object _loading, _loaded       # the batch that has waited for disk reads, and its `DecodedBatch`
     cdef public bint complete, relayed

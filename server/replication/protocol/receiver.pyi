@@ -42,6 +42,7 @@ class Receiver:
     level: int
     applied_sequence: int
     acked_sequence: int
+    backlog_bytes: int
     batches: int
     changes: int
     pulls: int

@@ -39,6 +39,8 @@ BACKLOG_STATE_BYTES = 8 << 20
 # From the start of one step of a large join, or of a resync's end, to the next: they take a few milliseconds.
 SETTLE_INTERVAL = 0.005
 DISK_POLL_SECONDS = 0.0003
+# Changes that arrive later than this are a backlog.
+BACKLOG_DELAY_MS = 5000
 # Why a store doesn't take a batch that is well-formed. Of a relayed one that is no fault of who has passed it on.
 REFUSALS = (GapError, ClockDriftError, ReadOnlyError, TooLargeError)
 
@@ -56,6 +58,15 @@ def wanted_part(store, relayed, wanted):
     if relayed.partitions == wanted:
         return relayed.data
     return select_wanted(store, relayed.data, wanted) if includes(relayed.partitions, wanted) else b""
+
+
+cdef inline uint64_t _logged_bytes(store) noexcept:
+    return (<Store>store).log.wal.appended_bytes if isinstance(store, Store) else 0
+
+
+cdef bint _is_backlog(Receiver link, batch) except -1:
+    """Whether a batch belongs to a resync or is old. The age is that of the last batch, which is known already."""
+    return not batch.last_timestamp or link.replaying or (link.delay_ms or 0) > BACKLOG_DELAY_MS
 
 
 cdef inline bint _holds_back(Session session) noexcept:
@@ -428,6 +439,7 @@ cdef class Receiver:
             self.applied_sequence, self._paused, self._need = batch.sequence, None, None
             return self._wait([])
         data = _wanted_data(self, batch)
+        cdef uint64_t logged = _logged_bytes(self._store)
         try:
             if data and self._horizon is not None and self._horizon.ahead:
                 data = self._horizon.screen(data)
@@ -455,6 +467,8 @@ cdef class Receiver:
             if not awaits_repair(error, self._store.failed_with):
                 raise
             self._need = Damaged()
+        if _is_backlog(self, batch):
+            self.backlog_bytes += _logged_bytes(self._store) - logged
         if not data:
             self._paused = self._need = None
             return self._miss() + self._wait([])

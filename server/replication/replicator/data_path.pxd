@@ -35,6 +35,7 @@ cdef class DataPath:
     cdef list _handlers
     cdef tuple _senders, _receivers     # replaced, not changed: a link may end while they are walked
     cdef int _near_senders              # those to nodes of this region
+    cdef uint64_t _past_backlog_bytes   # `Receiver.backlog_bytes` of the links that have ended
     cdef dict _peer_of
     cdef dict _decodings                # by link: the `Decoding` that its later messages wait for
     cdef dict _committing               # the applied vector as of the commit under way; None: there is none

@@ -60,6 +60,15 @@ cdef bint _may_unblock(DataPath path) except -1:
     return False
 
 
+def _fresh_bytes(DataPath path):
+    """The log's growth without the backlogs that have arrived: else those of two regions would speed each other up."""
+    cdef uint64_t backlog_bytes = path._past_backlog_bytes
+    cdef Receiver link
+    for link in path._receivers:
+        backlog_bytes += link.backlog_bytes
+    return logged_bytes(path._store) - backlog_bytes
+
+
 cdef _space_batches(DataPath path):
     """With more links to other regions, each gets fewer and larger batches."""
     cdef double factor = min(max(1.0, len(path._senders) - path._near_senders - FULL_RATE_LINKS + 1), SPACING_MAX)
@@ -176,11 +185,12 @@ cdef class DataPath:
             return
         self._senders += (link,)
         if self.pace is not None:
+            is_far = session.identity.region != self._region
+            inflow = partial(_fresh_bytes, self) if is_far else partial(logged_bytes, self._store)
             (<Sender>link).throttle = Throttle(
-                self.pace, partial(logged_bytes, self._store), BACKLOG_STEP_BYTES, link.settings.batch_bytes_max,
-                BACKLOG_LEAD,
+                self.pace, inflow, BACKLOG_STEP_BYTES, link.settings.batch_bytes_max, BACKLOG_LEAD
             )
-            if session.identity.region != self._region:
+            if is_far:
                 (<Sender>link).throttle.note_receiver(SLOWDOWN_MAX)     # until its first heartbeat
         if session.identity.region == self._region:
             (<Sender>link).near_node = session.identity.node
@@ -191,6 +201,8 @@ cdef class DataPath:
         """Forget a link."""
         del self.links[_session_of(link).connection]
         self._decodings.pop(link, None)
+        if type(link) is Receiver:
+            self._past_backlog_bytes += (<Receiver>link).backlog_bytes
         self._near_senders -= type(link) is Sender and (<Sender>link).near_node is not None
         self._senders = tuple([each for each in self._senders if each is not link])
         self._receivers = tuple([each for each in self._receivers if each is not link])

@@ -74,6 +74,24 @@ def test_a_backlog_yields_to_the_requests_at_any_node_of_the_receiving_region(bu
     assert (seconds > 1.2) == (busy is not None), seconds
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("cut", [False, True])
+def test_the_backlogs_of_two_regions_do_not_speed_each_other_up(cut: bool) -> None:
+    bank = Bank(1, 1)
+    bank.set_delay("a", "b", None)
+    bank.break_connections("a0", "b0")
+    for node in bank.all:
+        node.replicator.set_pace(slow_pace())
+        for number in range(1000):
+            node.db[f"{node.name}:{number}".encode()] = random.Random(number).randbytes(12_000)
+        if cut:
+            node.db.compact(keep_log=False)
+    bank.run(10.0)
+    bank.set_delay("a", "b", 0.001)
+    bank.run_until(lambda: all(len(node.db) > 1000 for node in bank.all), seconds=30.0)
+    assert bank.run_until(lambda: any(len(node.db) == 2000 for node in bank.all), seconds=30.0) > 1.2
+
+
 @pytest.mark.parametrize("rate", [0, 1000, 100_000, 400_000])
 def test_a_backlog_shrinks_at_any_write_rate(rate: int) -> None:
     now, done = 0.0, 0
