@@ -176,6 +176,7 @@ cdef struct Lifetimes:
     Dot deletion            # the newest delete
     Dot repair              # the newest update that has given survivors their TTL back
     Dot ended               # the newest explicit write whose lifetime has ended
+    Dot relied              # the newest update that a client has made under the TTL of a repair
     Buffer ends             # each a `LifetimeEnd`, sorted by dot
     UnseenTtls unseen
 

@@ -27,7 +27,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.preloading cimport preload_merge
 from everwrite.keys.races.order_checks cimport EMPTIED_AT, EXPIRED_AT
-from everwrite.keys.ttl.lifetime_writes cimport record_cleared_ttl, record_creation, record_delete, record_restart
+from everwrite.keys.ttl.lifetime_writes cimport record_creation, record_delete, record_restart, record_update
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.siblings cimport shows_siblings
 from everwrite.util.coding cimport (
@@ -268,8 +268,8 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     # A stable removal is concurrent with nothing.
     if over and status == Status.OK and (anew or keys.expired or not head_expired(&keys.head, keys.clock.now_ms())):
         status = record_restart(keys)
-    elif keys.head.has_register and status == Status.OK:
-        status = record_creation(keys) if keys.absent else record_cleared_ttl(keys)
+    elif (keys.head.has_register or keys.head.has_lifetimes) and status == Status.OK:
+        status = record_creation(keys) if keys.absent else record_update(keys)
     return status
 
 

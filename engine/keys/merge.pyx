@@ -20,7 +20,7 @@ from everwrite.crdt.state cimport (
     head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key, reset_row,
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
-from everwrite.crdt.ttl.implied_ttls cimport live_set_dot, record_implied_ttls
+from everwrite.crdt.ttl.implied_ttls cimport record_implied_ttls
 from everwrite.crdt.ttl.lifetimes cimport (
     add_ttl_write, collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
     newest_ttl_write, no_ttl_write, start_lifetimes,
@@ -183,7 +183,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         return Status.ERR_MEMORY
     if keys.head.has_lifetimes and list_ends_apart(&keys.head, &ends_apart) < 0:
         return Status.ERR_MEMORY
-    cdef Dot set_before = live_set_dot(&keys.head), replaced_before = keys.head.replacement.dot
+    cdef Dot replaced_before = keys.head.replacement.dot
     keys.sizes.growth = keys.sizes.cleared = 0
     if deadline_before:
         tally_head(keys, -1)
@@ -196,7 +196,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if status >= 0 and keys.head.ttl_count:
         status = prune_ttl_writes(&keys.head, Dot(0, 0))
     if keys.head.has_lifetimes:
-        record_implied_ttls(&keys.head, change, &keys.theirs, set_before, replaced_before)
+        record_implied_ttls(&keys.head, change, &keys.theirs, replaced_before)
         collect_lifetimes(&keys.head, keys.background())
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
     if ends_apart.size or (keys.head.has_lifetimes and has_ends_apart(&keys.head)):

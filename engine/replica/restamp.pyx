@@ -304,6 +304,7 @@ cdef class Restamper:
         self._dot(&record.deletion)
         self._dot(&record.repair)
         self._dot(&record.ended)
+        self._dot(&record.relied)
         record.unseen.seen_upto = self.timestamp(0, record.unseen.seen_upto)
         for i in range(record.unseen.context_count):
             self._dot(&record.unseen.context[i])

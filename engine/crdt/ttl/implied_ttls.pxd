@@ -1,4 +1,4 @@
-"""Keeps SETs and replacements among the lifetime record's unseen writes of the TTL; see lifetimes.pxd.
+"""Keeps replacements among the lifetime record's unseen writes of the TTL; see lifetimes.pxd.
 
 They remove the TTL without writing one. A head forgets those that have lost, so a state would not show what a log does.
 """
@@ -12,7 +12,5 @@ cdef inline Dot live_set_dot(const Head* head) noexcept nogil:
     return head.dot if head.has_register and not (head.tombstone or head.rank) else Dot(0, 0)
 
 
-# After a merge into a head with a record. `theirs`: the head of a full state. The dots are from before the merge.
-cdef void record_implied_ttls(
-    Head* head, const Change* change, const Head* theirs, Dot live_set, Dot replacement
-) noexcept nogil
+# After a merge into a head with a record. `theirs`: the head of a full state. `replacement`: from before the merge.
+cdef void record_implied_ttls(Head* head, const Change* change, const Head* theirs, Dot replacement) noexcept nogil

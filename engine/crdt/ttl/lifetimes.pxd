@@ -22,7 +22,9 @@ cdef enum:
 cdef enum EndCause:
     KEY_EXPIRY = 0
     KEY_EVICTION = 1
-    OTHER_END = 2           # a store answers another one's end, and starts no lifetime
+    # With these two a store answers another one's end, and starts no lifetime.
+    OTHER_END = 2           # it removes its own updates
+    STATE_ONLY = 3          # it removes nothing
 
 
 cdef struct LifetimeEnd:
@@ -59,8 +61,6 @@ cdef bint collect_lifetimes(Head* head, const Vector* horizon) noexcept nogil
 # The newest explicit write of the TTL, a SET or a replacement included.
 cdef TtlWrite explicit_ttl(const Head* head) noexcept nogil
 cdef bint is_unseen_ttl(const Head* head, Dot write) noexcept nogil      # by every reset that has a record
-# Whether a write that survivors relied on is a SET, which only a repair can bring into the record.
-cdef bint is_unlisted_ttl(const Head* head, TtlWrite held) noexcept nogil
 cdef bint is_newest_write_a_delete(const Head* head) noexcept nogil    # with a record, and no restart has followed it
 # The newest explicit write if such a delete has not seen it, and has no TTL of its own; else timestamp 0.
 cdef TtlWrite ttl_missed_by_delete(const Head* head) noexcept nogil
@@ -68,11 +68,15 @@ cdef bint shows_missed_ttl(const Head* head) noexcept nogil        # that write 
 # A SET or a replacement removes the TTL, unless it sets one.
 cdef void add_implied_ttl(const Head* head, UnseenTtls* unseen, Dot value) noexcept nogil
 cdef Dot newest_reset(const Head* head) noexcept nogil
-cdef bint is_repaired(const Head* head) noexcept nogil             # the TTL is that of a repair
+cdef bint is_repaired(const Head* head) noexcept nogil             # the TTL is that of a repair, or conditional on it
+cdef bint rests_on_repair(const Head* head) noexcept nogil         # and would be another one without it
+cdef bint rests_on_open_repair(const Head* head, const Vector* horizon) noexcept nogil      # which may be taken back
+# Of the writes of the TTL since the newest reset, the one that decides if repairs are left out.
+cdef TtlWrite unrepaired_ttl(const Head* head) noexcept nogil
 # The TTL of the key if no update has survived its resets, and the write that gives it.
 cdef TtlWrite ttl_after_resets(const Head* head) noexcept nogil
-# The TTL of updates that have survived them. `held`: the one that they had before the merge, or timestamp 0.
-cdef TtlWrite ttl_of_survivors(const Head* head, TtlWrite held, const Vector* horizon) noexcept nogil
+# The TTL of updates that have survived them.
+cdef TtlWrite ttl_of_survivors(const Head* head, const Vector* horizon) noexcept nogil
 # For a result of these two, of a head with a record: whether its write has set it. Otherwise the condition has failed.
 cdef bint ttl_holds(const Head* head, TtlWrite result) noexcept nogil
 

@@ -11,7 +11,7 @@ from everwrite.crdt.state cimport (
     head_write_dot,
 )
 from everwrite.crdt.ttl.ttl_writes cimport (
-    add_reset_context, add_unseen_ttl, deadline_of_unseen, drop_seen_ttls, has_unseen_ttl, in_reset_context,
+    add_reset_context, add_unseen_ttl, deciding_write, drop_seen_ttls, has_unseen_ttl, in_reset_context, ttl_setter,
 )
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_bytes, get_slice, get_u8, get_u64, get_varint,
@@ -20,7 +20,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status
 
 cdef enum:
-    RECORD_DOTS = 8
+    RECORD_DOTS = 9
     LITERAL_DOT = 255
     STATE_APART = 128       # added to the cause of an end
     # Of a record without its ends: a dot takes up to 17 bytes, and a varint 10.
@@ -62,6 +62,7 @@ cdef Lifetimes* head_lifetimes(Head* head) noexcept nogil:
 cdef void _list_record_dots(Lifetimes* record, Dot** dots) noexcept nogil:
     dots[0], dots[1], dots[2], dots[3] = &record.newest.dot, &record.dropped.dot, &record.reset.dot, &record.reset_saw
     dots[4], dots[5], dots[6], dots[7] = &record.restart, &record.deletion, &record.repair, &record.ended
+    dots[8] = &record.relied
 
 
 cdef inline Dot _read_record_dot(Reader* r) noexcept nogil:
@@ -146,7 +147,7 @@ cdef Slice _read_record(Lifetimes* record, Reader* r) noexcept nogil:
     cdef Reader each = reader_of(ends)
     while next_lifetime_end(&each, &end):
         r.failed |= dot_compare(end.dot, last) <= 0 or end.state.size > ENDED_STATE_BYTES_MAX
-        r.failed |= end.cause > OTHER_END
+        r.failed |= end.cause > STATE_ONLY
         last = end.dot
     r.failed |= each.failed
     return ends
@@ -309,6 +310,7 @@ cdef int join_lifetimes(Head* mine, const Lifetimes* theirs) noexcept nogil:
         record.reset, record.reset_saw = theirs.reset, theirs.reset_saw
     record.restart = _newer_dot(record.restart, theirs.restart)
     record.deletion = _newer_dot(record.deletion, theirs.deletion)
+    record.relied = _newer_dot(record.relied, theirs.relied)
     record.repair, record.ended = _newer_dot(record.repair, theirs.repair), _newer_dot(record.ended, theirs.ended)
     cdef int status = _join_ends(&record.ends, buffer_slice(&theirs.ends)) if theirs.ends.size else Status.OK
     _drop_ends(record, NULL)
@@ -387,9 +389,10 @@ cdef Dot newest_reset(const Head* head) noexcept nogil:
 
 
 cdef bint is_repaired(const Head* head) noexcept nogil:
+    cdef Dot base = head.ttls[0].dot if head.ttl_count else head.expiry_dot
     return (
-        head.has_lifetimes and head.has_expiry and dot_compare(head.expiry_dot, head.lifetimes.repair) == 0
-        and dot_compare(head.expiry_dot, head_write_dot(head)) >= 0
+        head.has_lifetimes and head.has_expiry and dot_compare(base, head.lifetimes.repair) == 0
+        and dot_compare(base, head_write_dot(head)) >= 0
     )
 
 
@@ -397,15 +400,6 @@ cdef bint is_unseen_ttl(const Head* head, Dot write) noexcept nogil:
     return write.timestamp != 0 and (
         not head.has_lifetimes or dot_compare(write, head.lifetimes.dropped.dot) > 0
         or not in_reset_context(&head.lifetimes.unseen, write)
-    )
-
-
-cdef bint is_unlisted_ttl(const Head* head, TtlWrite held) noexcept nogil:
-    if held.deadline or held.dot.timestamp == 0 or dot_compare(held.dot, head.replacement.dot) == 0:
-        return False
-    # By log, a newer write that a reset has seen replaces `held` without a trace, so it must not count in a state.
-    return not head.has_lifetimes or (
-        dot_compare(held.dot, head.lifetimes.dropped.dot) > 0 and not has_unseen_ttl(&head.lifetimes.unseen, held.dot)
     )
 
 
@@ -427,15 +421,30 @@ cdef void _list_unseen_ttls(const Head* head, UnseenTtls* unseen) noexcept nogil
         add_implied_ttl(head, unseen, head_write_dot(head))
 
 
-cdef int64_t _deadline_without_repairs(const Head* head, Dot reset) noexcept nogil:
-    """What the head would show for the explicit writes since the newest reset."""
+cdef bint _gives_ttl(const UnseenTtls* unseen, Dot write) noexcept nogil:
+    cdef int i
+    for i in range(unseen.count):
+        if dot_compare(unseen.writes[i].dot, write) == 0:
+            return unseen.writes[i].deadline != 0
+    return False
+
+
+cdef TtlWrite unrepaired_ttl(const Head* head) noexcept nogil:
     cdef const Lifetimes* record = head.lifetimes
+    cdef Dot reset = newest_reset(head)
     cdef UnseenTtls unseen
+    if not is_repaired(head):
+        return TtlWrite(ttl_setter(head), head_deadline(head), 0)
     _list_unseen_ttls(head, &unseen)
     # A delete that has no TTL to repeat writes none.
     if dot_compare(reset, record.reset.dot) == 0 and (record.reset.deadline or dot_compare(reset, record.restart) == 0):
-        add_unseen_ttl(&unseen, record.reset)
-    return deadline_of_unseen(&unseen, reset)
+        if not has_unseen_ttl(&unseen, reset):      # a SET under the policy `siblings` restarts and sets a TTL at once
+            add_unseen_ttl(&unseen, record.reset)
+    cdef Dot since = _newer_dot(reset, head_write_dot(head)) if head.has_register else reset
+    # As a delete, a replacement without a TTL writes none.
+    if dot_compare(since, head.replacement.dot) == 0 and not _gives_ttl(&unseen, since):
+        since.origin += 1
+    return deciding_write(&unseen, since)
 
 
 cdef TtlWrite ttl_after_resets(const Head* head) noexcept nogil:
@@ -443,16 +452,22 @@ cdef TtlWrite ttl_after_resets(const Head* head) noexcept nogil:
     cdef Dot reset = newest_reset(head)
     cdef const Lifetimes* record = head.lifetimes
     if dot_compare(write.dot, reset) >= 0:
-        return TtlWrite(
-            write.dot, _deadline_without_repairs(head, reset) if is_repaired(head) else head_deadline(head), 0
-        )
+        return TtlWrite(write.dot, unrepaired_ttl(head).deadline, 0)
     if not head.has_lifetimes or dot_compare(reset, record.reset.dot) != 0 or record.reset.deadline == 0:
         write = ttl_missed_by_delete(head)
         return write if write.deadline else TtlWrite(reset, 0, 0)
     return TtlWrite(record.dropped.dot, record.reset.deadline, 0)
 
 
-cdef TtlWrite ttl_of_survivors(const Head* head, TtlWrite held, const Vector* horizon) noexcept nogil:
+cdef bint rests_on_repair(const Head* head) noexcept nogil:
+    return is_repaired(head) and ttl_after_resets(head).deadline != head_deadline(head)
+
+
+cdef bint rests_on_open_repair(const Head* head, const Vector* horizon) noexcept nogil:
+    return head.has_lifetimes and not _is_stable_dot(newest_reset(head), horizon) and rests_on_repair(head)
+
+
+cdef TtlWrite ttl_of_survivors(const Head* head, const Vector* horizon) noexcept nogil:
     cdef TtlWrite write = explicit_ttl(head), left = ttl_after_resets(head)
     cdef const Lifetimes* record = head.lifetimes
     cdef Dot reset = newest_reset(head)
@@ -461,17 +476,18 @@ cdef TtlWrite ttl_of_survivors(const Head* head, TtlWrite held, const Vector* ho
     if reset.timestamp == 0:
         return left
     _list_unseen_ttls(head, &unseen)
-    if is_unlisted_ttl(head, held) or not head.has_lifetimes:
-        add_unseen_ttl(&unseen, held)
     # Survivors are ordered after the resets, and so are the writes of the TTL that the resets had not seen.
     for i in range(unseen.count):
         if dot_compare(unseen.writes[i].dot, reset) < 0 and not _is_stable_dot(unseen.writes[i].dot, horizon):
-            return TtlWrite(unseen.writes[unseen.count - 1].dot, deadline_of_unseen(&unseen, Dot(0, 0)), 0)
-    if dot_compare(write.dot, reset) >= 0 or left.deadline == 0 or dot_compare(record.restart, record.reset_saw) <= 0:
+            return TtlWrite(unseen.writes[unseen.count - 1].dot, deciding_write(&unseen, Dot(0, 0)).deadline, 0)
+    if not head.has_lifetimes or dot_compare(record.restart, record.reset_saw) <= 0:
         return left
-    if dot_compare(held.dot, write.dot) > 0:
-        write = held
     # A delete has repeated the TTL of a value that another replica had already replaced.
+    if dot_compare(write.dot, reset) > 0 and dot_compare(record.relied, reset) > 0 > dot_compare(record.restart, reset):
+        add_unseen_ttl(&unseen, TtlWrite(record.restart, 0, 0))
+        return TtlWrite(write.dot, deciding_write(&unseen, record.restart).deadline, 0)
+    if dot_compare(write.dot, reset) >= 0 or left.deadline == 0:
+        return left
     return TtlWrite(record.restart, 0, 0) if dot_compare(record.restart, write.dot) > 0 else write
 
 

@@ -176,6 +176,15 @@ cdef Dot ttl_setter(const Head* head) noexcept nogil:
 # ---- the writes that no reset has seen ----
 
 
+cdef bint _is_overwritten(const TtlList* ttls, int at) noexcept nogil:
+    """Whether the write's own origin has made a later one without a condition."""
+    cdef int i
+    for i in range(at + 1, ttls.count):
+        if ttls.writes[i].dot.origin == ttls.writes[at].dot.origin and ttls.writes[i].condition in (0, TTL_EVICTED):
+            return True
+    return False
+
+
 cdef void add_unseen_ttl(UnseenTtls* unseen, TtlWrite write) noexcept nogil:
     cdef TtlList ttls
     cdef int at
@@ -185,12 +194,23 @@ cdef void add_unseen_ttl(UnseenTtls* unseen, TtlWrite write) noexcept nogil:
     memcpy(ttls.writes, unseen.writes, unseen.count * sizeof(TtlWrite))
     _insert_ttl(&ttls, write)
     for at in range(ttls.count - 2, -1, -1):
-        if _is_superseded(&ttls, at, False):
+        if _is_overwritten(&ttls, at):
             _remove_ttl(&ttls, at)
+    # Another origin's NX between two conditional writes tells them apart, so this waits until there is no room.
     if ttls.count > UNSEEN_TTLS_MAX:
-        _remove_ttl(&ttls, 0)
+        at = 0
+        while at < ttls.count and not _is_superseded(&ttls, at, False):
+            at += 1
+        _remove_ttl(&ttls, at % ttls.count)
     unseen.count = ttls.count
     memcpy(unseen.writes, ttls.writes, ttls.count * sizeof(TtlWrite))
+
+
+cdef void add_unseen_ttls(UnseenTtls* unseen, const UnseenTtls* given, Dot last) noexcept nogil:
+    cdef int i
+    for i in range(given.count):
+        if dot_compare(given.writes[i].dot, last) <= 0:
+            add_unseen_ttl(unseen, given.writes[i])
 
 
 cdef void add_reset_context(UnseenTtls* unseen, Dot seen) noexcept nogil:
@@ -244,10 +264,10 @@ cdef void drop_seen_ttls(UnseenTtls* unseen, Dot newest_seen) noexcept nogil:
     unseen.count = kept
 
 
-cdef int64_t deadline_of_unseen(const UnseenTtls* unseen, Dot since) noexcept nogil:
+cdef TtlWrite deciding_write(const UnseenTtls* unseen, Dot since) noexcept nogil:
     cdef int first = 0
     while first < unseen.count and dot_compare(unseen.writes[first].dot, since) < 0:
         first += 1
     if first == unseen.count:
-        return 0
-    return unseen.writes[first + _last_holding(&unseen.writes[first], unseen.count - first, True)].deadline
+        return TtlWrite(Dot(0, 0), 0, 0)
+    return unseen.writes[first + _last_holding(&unseen.writes[first], unseen.count - first, True)]

@@ -206,7 +206,7 @@ cdef int _check_surviving_ttl(
     # They keep the TTL that they had, which is right if it was set after them.
     cdef TtlWrite kept = no_ttl_write()
     if keys.head.has_lifetimes:
-        kept = ttl_of_survivors(&keys.head, kept, keys.key_horizon())
+        kept = ttl_of_survivors(&keys.head, keys.key_horizon())
         if kept.deadline and ttl_holds(&keys.head, kept):
             if dot_compare(kept.dot, Dot(keys.own_origin, _last_client_update(keys))) == 0:
                 return 0

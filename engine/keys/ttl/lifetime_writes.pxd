@@ -8,7 +8,6 @@ Thread safety: needs the lock.
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport TtlWrite
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -18,11 +17,11 @@ cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil    # w
 # The update drops the TTL of an empty key, or ends the lifetime of an expired one.
 cdef int record_restart(Keyspace keys) noexcept nogil
 cdef int record_creation(Keyspace keys) noexcept nogil        # of a key that is missing, and has no TTL to drop
-cdef int record_cleared_ttl(Keyspace keys) noexcept nogil     # for an update of a key that exists
+cdef int record_update(Keyspace keys) noexcept nogil          # of a key that exists
 cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil
-cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil
-# The update removes this store's part of the lifetime `ttl`. `previous` and `state`: as in a `LifetimeEnd`.
-cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state) noexcept nogil
+cdef int record_ttl_repair(Keyspace keys) noexcept nogil
+# The update `removes` this store's part of the lifetime `ttl`, or only passes `state` on; see `LifetimeEnd`.
+cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state, bint removes) noexcept nogil
 
 # The `previous` and `state` of an end of the loaded key's lifetime.
 cdef Dot newest_lifetime_end(Keyspace keys) noexcept nogil

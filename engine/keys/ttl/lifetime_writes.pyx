@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_HEAD, PART_LIFETIMES, Change, change_parse
+from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_HEAD, PART_LIFETIMES, Change, change_parse, put_seen
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers, vector_get
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
@@ -14,11 +14,12 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.implied_ttls cimport live_set_dot
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, OTHER_END, LifetimeEnd, explicit_ttl,
-    is_newest_write_a_delete, is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, newest_ttl_write,
-    next_lifetime_end, put_lifetime_end, start_lifetimes, ttl_after_resets,
+    ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, OTHER_END, STATE_ONLY, LifetimeEnd,
+    explicit_ttl, is_newest_write_a_delete, lifetimes_encode, lifetimes_free, lifetimes_init, newest_reset,
+    newest_ttl_write, next_lifetime_end, no_ttl_write, put_lifetime_end, rests_on_open_repair, rests_on_repair,
+    start_lifetimes, ttl_after_resets,
 )
-from everwrite.crdt.ttl.ttl_writes cimport add_reset_context
+from everwrite.crdt.ttl.ttl_writes cimport add_reset_context, add_unseen_ttl, add_unseen_ttls
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.elements cimport encode_elements
 from everwrite.keys.keyspace cimport Keyspace
@@ -31,6 +32,7 @@ from everwrite.util.status cimport Status
 cdef enum:
     CONNECTED_STATE_BYTES_MAX = 256 << 10
     SEARCHED_ELEMENTS_MAX = 1_000_000       # for unstable ones, within one write
+    SEEN_ORIGINS_MAX = 256
     LAG_MS = 5000       # updates normally become stable sooner
 
 
@@ -89,13 +91,26 @@ cdef void _begin_reset(Keyspace keys, Lifetimes* record, int64_t deadline_ms) no
         record.reset_saw = keys.head.lifetimes.restart
 
 
+cdef bint _has_only_own_set(Keyspace keys) noexcept nogil:
+    """`delete_quick` takes such a key if it is in memory, and writes no record. The cache must not decide a result."""
+    cdef const Head* head = &keys.head
+    cdef const Row* row
+    cdef size_t i
+    for i in range(head.size):
+        row = &head.rows[i]
+        if row.counter or (row.origin != keys.own_origin and row.context > vector_get(keys.key_horizon(), row.origin)):
+            return False
+    return head.has_register and head.dot.origin == keys.own_origin and head.collection_count == 0
+
+
 cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil:
     cdef Lifetimes record
     cdef const Head* head = &keys.head
     if not records_lifetimes(keys):
         return Status.OK
-    if not (head.has_expiry or head.has_lifetimes or head.replacement.dot.timestamp or _has_other_writers(keys)):
-        return Status.OK
+    if not (head.has_expiry or head.has_lifetimes or head.replacement.dot.timestamp):
+        if _has_only_own_set(keys) or not _has_other_writers(keys):
+            return Status.OK
     _begin_reset(keys, &record, repeated_ms)
     record.deletion = record.reset.dot
     return _put_lifetimes(keys, &record)
@@ -112,7 +127,7 @@ cdef int record_restart(Keyspace keys) noexcept nogil:
     record.restart = record.reset.dot
     if keys.expired:
         # A delete may have repeated an older TTL than the newest that has arrived since.
-        if not is_repaired(&keys.head) and dot_compare(ttl_after_resets(&keys.head).dot, record.dropped.dot) < 0:
+        if not rests_on_repair(&keys.head) and dot_compare(ttl_after_resets(&keys.head).dot, record.dropped.dot) < 0:
             record.dropped = ttl_after_resets(&keys.head)
         record.ended = record.dropped.dot
         buffer_init(&state)
@@ -144,12 +159,13 @@ cdef int record_creation(Keyspace keys) noexcept nogil:
     cdef Lifetimes record
     if not (is_newest_write_a_delete(&keys.head) or _hides_unstable_ttl(keys)):
         return Status.OK
-    lifetimes_init(&record)
-    record.restart = _dot_of_delta(keys)
+    # The delete may have no record, which would leave the TTLs that it had seen to the new content.
+    _begin_reset(keys, &record, 0)
+    record.restart, record.reset, record.reset_saw = record.reset.dot, no_ttl_write(), Dot(0, 0)
     return _put_lifetimes(keys, &record)
 
 
-cdef int record_cleared_ttl(Keyspace keys) noexcept nogil:
+cdef int _record_cleared_ttl(Keyspace keys) noexcept nogil:
     """An update can survive a delete that the SET before it loses to, and must not get a TTL before that SET."""
     cdef Lifetimes record
     cdef Dot written = live_set_dot(&keys.head)
@@ -165,6 +181,19 @@ cdef int record_cleared_ttl(Keyspace keys) noexcept nogil:
     return _put_lifetimes(keys, &record)
 
 
+cdef int record_update(Keyspace keys) noexcept nogil:
+    """A client has seen the TTL of a repair. It must stay, even if the survivors that it was made for are removed."""
+    cdef Lifetimes record
+    cdef const Head* head = &keys.head
+    if not rests_on_open_repair(head, keys.key_horizon()):
+        return _record_cleared_ttl(keys)
+    if dot_compare(head.lifetimes.relied, newest_reset(head)) > 0:
+        return Status.OK
+    lifetimes_init(&record)
+    record.relied = _dot_of_delta(keys)
+    return _put_lifetimes(keys, &record)
+
+
 cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil:
     """The head forgets a conditional write as soon as a newer delete arrives."""
     cdef Lifetimes record
@@ -172,20 +201,41 @@ cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nog
         return Status.OK
     lifetimes_init(&record)
     record.newest = TtlWrite(_dot_of_delta(keys), deadline_ms, 0)
+    if rests_on_open_repair(&keys.head, keys.key_horizon()):
+        record.relied = record.newest.dot
     return _put_lifetimes(keys, &record)
 
 
-cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil:
+cdef int record_ttl_repair(Keyspace keys) noexcept nogil:
     cdef Lifetimes record
     lifetimes_init(&record)
-    start_lifetimes(&record, restored)
     record.repair = _dot_of_delta(keys)
-    return _put_lifetimes(keys, &record)
+    # A store that has started its record at another time lists other writes, and would compute another TTL.
+    if keys.head.has_lifetimes:
+        add_unseen_ttls(&record.unseen, &keys.head.lifetimes.unseen, record.repair)
+    else:
+        add_unseen_ttl(&record.unseen, newest_ttl_write(&keys.head))
+    return _put_lifetimes(keys, &record) or _put_seen_context(keys)
 
 
-cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state) noexcept nogil:
+cdef int _put_seen_context(Keyspace keys) noexcept nogil:
+    """Name the other origins' unstable updates of the loaded key, for `lags_repair`."""
+    cdef Dot dots[<int>SEEN_ORIGINS_MAX]
+    cdef const Row* row
+    cdef size_t i, count = 0
+    for i in range(keys.head.size):
+        row = &keys.head.rows[i]
+        if row.origin != keys.own_origin and row.context > vector_get(keys.key_horizon(), row.origin):
+            if count < SEEN_ORIGINS_MAX:
+                dots[count] = Dot(row.origin, row.context)
+                count += 1
+    return put_seen(&keys.delta, dots, count) if count else <int>Status.OK
+
+
+cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state, bint removes) noexcept nogil:
     cdef Lifetimes record
-    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, OTHER_END, state, False)
+    cdef int cause = OTHER_END if removes else STATE_ONLY
+    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, cause, state, False)
     lifetimes_init(&record)
     cdef int status = put_lifetime_end(&record.ends, &end)
     return _put_lifetimes(keys, &record) or status

@@ -4,7 +4,7 @@ A write to an expired key starts a new lifetime at once, and removes what its re
 replaces the TTL, too. lifetime_conflicts.pxd finds the conflicts in the joined state, and unrecorded_conflicts.pxd
 those with changes of release 0.5. The repairs of field_conflicts.pxd and renumbering_repairs.pxd use the same queues.
 
-Only the store that made the extension or the updates repairs, with ordinary changes of its own. A repair that could
+Only a store that has updated the key repairs, with ordinary changes of its own. A repair that could
 override the writer's later changes waits until its backlog has arrived.
 
 Thread safety: `repair` takes the lock; the other methods need it.
@@ -50,6 +50,7 @@ cdef class ExpiryConflicts:
     cdef int _queue_renumbering(self, const Change* change) noexcept with gil
     cdef int _run(self, object repair) except -1
     cdef int _run_first(self, RepairTable table, bint wait, int limit) except -2
+    cdef int _settle_ttl(self, bytes key) except -1
     cdef int _unwatch_stable(self, int limit) except -1
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1
 

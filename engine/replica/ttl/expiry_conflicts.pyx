@@ -1,27 +1,21 @@
 """Scheduling the repairs of expiry conflicts; see expiry_conflicts.pxd."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
-from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_ELEMENT, Change, Part, change_parse, dot_at, part_next,
-)
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, Change, Part, change_parse, part_next
 from everwrite.crdt.clock cimport vector_covers
-from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.state cimport KIND_JSON
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
-from everwrite.replica.ttl.expiry_repairs cimport (
-    Extension, LostTtl, Repair, SurvivorsTtl, checked, copied, has_write, is_own, last_own_update,
-)
+from everwrite.replica.ttl.expiry_repairs cimport LostTtl, Repair, checked, copied, is_own, last_own_update
+from everwrite.replica.ttl.extensions cimport Extension
 from everwrite.replica.ttl.field_conflicts cimport may_end_fields, queue_field_leftovers
 from everwrite.replica.ttl.lapses cimport Lapse, find_lapse
 from everwrite.replica.ttl.lifetime_conflicts cimport is_recorded, merge_recorded
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber, renumbering_repair
 from everwrite.replica.ttl.repair_table cimport RepairTable
+from everwrite.replica.ttl.survivor_ttls cimport SurvivorsTtl, lags_repair, may_need_other_ttl
 from everwrite.replica.ttl.unrecorded_conflicts cimport merge_unrecorded
-from everwrite.types.json.json_format cimport json_is_run, json_is_trace
-from everwrite.types.json.json_runs cimport json_run_item_names
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status
@@ -30,6 +24,7 @@ from everwrite.errors import ReadOnlyError, TooLargeError
 
 cdef enum:
     QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
+    VISITS_PER_UPDATE = 4        # a step also ends after so many repairs that find nothing to do
     WATCHED_MAX = 10000          # for a store that never raises its horizon
 
 
@@ -125,18 +120,8 @@ cdef class ExpiryConflicts:
             if repair is None:
                 return Status.OK
             while part_next(&r, &part) == 1:
-                if part.tag != PART_ELEMENT or part.kind != repair.kind or part.flags & ELEMENT_TOTAL:
-                    continue
-                if TRAITS[part.kind].joined and (part.flags or not part.dot_count):
-                    continue    # only a removal supersedes such an element
-                if only_ended and not _names_missing_write(self.keys, &part):
-                    continue
-                repair.content.discard(copied(part.name))
-                if part.kind == KIND_JSON and not part.flags and json_is_run(part.name):
-                    for name in json_run_item_names(copied(part.name)):
-                        repair.content.discard(name)
-                if part.kind == KIND_JSON and part.name.size == 1 and part.flags and not json_is_trace(part.value):
-                    repair.content.clear()      # a new document
+                if part.tag == PART_ELEMENT and part.kind == repair.kind:
+                    repair.forget(self.keys, &part, only_ended)
             return Status.OK
         except BaseException as error:
             # Native callers take no exception.
@@ -166,6 +151,7 @@ cdef class ExpiryConflicts:
             pass    # it can never be logged, and must not block the queue
         if made and lapse is not None:
             lapse.before.updated = last_own_update(self.keys)   # no client has made this update
+            lapse.decide(self.keys)
         if made and type(repair) is LostTtl:
             self.newest_restored = self.keys.head.expiry_dot.timestamp
             self.restored[self.newest_restored] = repair
@@ -188,14 +174,15 @@ cdef class ExpiryConflicts:
 
     cdef int repair(self, bint wait, int limit) except -1:
         cdef int step, made = 0
+        cdef int64_t visits = <int64_t>VISITS_PER_UPDATE * limit if wait else INT64_MAX
         if self.due is None or not (self.watching or len(self)):
             return 0
         with nogil:
             self.keys.lock()
         try:
             for table in (self.due, self.waiting):
-                while made < limit and (step := self._run_first(table, wait, limit)) >= 0:
-                    made += step
+                while made < limit and visits and (step := self._run_first(table, wait, limit)) >= 0:
+                    made, visits = made + step, visits - 1
             self._unwatch_stable(limit)
             if len(self.waiting) == 0:
                 self.progress.clear()
@@ -216,12 +203,23 @@ cdef class ExpiryConflicts:
         if repair.is_unfinished:
             return max(made, limit)
         table.put(key, repairs[1:])
+        if type(repair) is Lapse or type(repair) is Extension:
+            made += self._settle_ttl(key)
         if type(repair) is Extension:
             repair.writers = {}
             (<Extension>repair).content.clear()
             (<Extension>repair).restarts.clear()
             self.keep_extension(repair)
         return made
+
+    cdef int _settle_ttl(self, bytes key) except -1:
+        """The backlog and the repair may have changed which writes survive."""
+        checked(self.keys, self.keys.begin(bytes_slice(key)))
+        if not self.keys.head.has_lifetimes or lags_repair(self.keys) or not may_need_other_ttl(self.keys):
+            return 0
+        cdef SurvivorsTtl repair = SurvivorsTtl()
+        repair.key = key
+        return self._run(repair)
 
     cdef int _unwatch_stable(self, int limit) except -1:
         cdef Extension oldest
@@ -258,12 +256,3 @@ cdef int _open_tables(ExpiryConflicts conflicts) except -1:
         lsm = conflicts.keys.lsm
         conflicts.waiting, conflicts.watched, conflicts.due = RepairTable(lsm), RepairTable(lsm), RepairTable(lsm)
     return 0
-
-
-cdef bint _names_missing_write(Keyspace keys, const Part* part) except -1:
-    cdef size_t i
-    checked(keys, keys.load_element(part.kind, part.name))
-    for i in range(part.dot_count):
-        if not has_write(&keys.element, dot_at(part.dots, i)):
-            return True
-    return False

@@ -7,9 +7,12 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport Element, Head, TtlWrite
+from everwrite.crdt.state cimport Element, Head
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
+
+cdef enum:
+    CHANGE_BYTES = 1 << 20       # a larger repair is split into several changes
 
 
 cdef class Repair:
@@ -28,12 +31,10 @@ cdef class Leftovers(Repair):
     cdef Dot ttl                 # these three as in a `LifetimeEnd`
     cdef Dot previous
     cdef bytes state
+    cdef Dot deleted             # the key's newest winning delete at the time of the plan
 
+    cdef bint is_defeated(self, Keyspace keys) noexcept     # by a winning delete since then
     cdef int plan(self, Keyspace keys, changes) except -1     # the number of `changes`
-
-
-cdef class SurvivorsTtl(Repair):
-    cdef TtlWrite held           # the write that this store's updates relied on before the merge
 
 
 cdef class LostTtl(Repair):
@@ -43,39 +44,11 @@ cdef class LostTtl(Repair):
     cdef Dot followed            # the newest change of the TTL that `deadline` includes
 
 
-cdef class Extension(Repair):
-    cdef int kind
-    cdef Dot ttl                 # the extension
-    # Two `ScratchMap`s, by element name: the removed values, and of a map the expiry times that the fields had.
-    cdef object content          # a string has the name b"", and its bit writes those of their words
-    cdef object field_deadlines
-    cdef int64_t deadline        # to set again if `expiry` is still the newest; 0: none
-    cdef Dot expiry
-    cdef Dot register            # a newer register write is a SET or DEL, which wins
-    cdef bint restored           # `register` is this repair's own write
-    # By origin, the timestamp of its first end since the last run. What it writes from then on was not extended.
-    cdef dict restarts
-    cdef bint is_watched         # later ends of the same lifetime add to it
-
-    cdef int cancel(self) except -1
-    cdef bint is_replaced(self, Keyspace keys) noexcept
-    # A `ScratchMap` with the entries of the loaded key, before a merge.
-    cdef object copy_entries(self, Keyspace keys)
-    # After the merge: add what the loaded key has lost of those to `content`.
-    cdef int keep_removed(self, Keyspace keys, before) except -1
-    cdef int _restore_string(self, Keyspace keys, int64_t deadline) except -1
-    cdef int _restore_elements(self, Keyspace keys) except -1
-    cdef int _restore_page(self, Keyspace keys, list page) except -1
-
-
-cdef Extension begin_extension(Keyspace keys)
 cdef bint has_own_ttl(Keyspace keys) noexcept nogil
 cdef bint outlives(const Head* head, Dot ended) noexcept nogil
 cdef bint load_their_head(Keyspace keys, const Change* change) noexcept nogil   # of a full state, into `keys.theirs`
 cdef bint has_write(const Element* element, Dot dot) noexcept nogil
 
-# The TTL that the loaded key should have if this store's updates survive. `held`: as in `SurvivorsTtl`.
-cdef TtlWrite wanted_ttl(Keyspace keys, TtlWrite held) noexcept nogil
 cdef uint64_t last_own_update(Keyspace keys) noexcept nogil     # its timestamp; 0: it is stable, or there is none
 cdef bint has_unstable_updates(Keyspace keys) noexcept nogil     # of this store
 
@@ -86,6 +59,10 @@ cdef list own_increment_removals(Keyspace keys, list names)
 
 cdef inline bint is_own(Keyspace keys, uint64_t origin) noexcept nogil:
     return origin >> 16 == keys.own_origin >> 16
+
+
+cdef inline bint is_new_update(Keyspace keys, Dot dot) noexcept nogil:
+    return keys.key_context(dot.origin) < dot.timestamp
 
 
 cdef inline int checked(Keyspace keys, int status) except -1:

@@ -1,22 +1,20 @@
 """Updates that have expired here; see lapses.pxd."""
 
 cimport cython
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
+from everwrite.crdt.state cimport Head, TtlWrite, head_expired, head_write_dot
 from everwrite.crdt.ttl.lifetimes cimport (
-    KEY_EVICTION, LifetimeEnd, has_passed, is_repaired, newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
-    ttl_after_resets, ttl_holds, ttl_of_survivors,
+    KEY_EVICTION, LifetimeEnd, has_passed, newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
+    ttl_of_survivors,
 )
-from everwrite.crdt.state cimport Head, TtlWrite, head_deadline, head_live_kinds, head_ttl_dot, head_write_dot, row_live
-from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
-from everwrite.replica.ttl.expiry_repairs cimport (
-    Leftovers, checked, copied, has_unstable_updates, is_own, last_own_update,
-)
-from everwrite.util.coding cimport Buffer, Slice, Reader, buffer_free, buffer_init, buffer_slice, reader_of
+from everwrite.replica.ttl.expiry_repairs cimport Leftovers, checked, copied, has_unstable_updates, last_own_update
+from everwrite.replica.ttl.standing cimport Standing, standing_of
+from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, reader_of
 
 from everwrite.replica.ttl.expiry_repairs import own_removals
 
@@ -33,6 +31,20 @@ cdef class Lapse(Leftovers):
             self.previous, self.state = newest_lifetime_end(keys), _ended_state(keys)
         return Leftovers.run(self, keys)
 
+    cdef int decide(self, Keyspace keys) except -1:
+        cdef Standing now = standing_of(keys)
+        cdef bint has_ended = _has_ended(keys, &self.before, &now)
+        self.is_over = _is_over(keys, &self.before, &now)
+        self.ttl = now.ended if has_ended else _lifetime_ttl(keys, self.before.ttl, now.removal).dot
+        if has_ended:
+            self.writers = {}
+        if self.is_over and (self.parts is None or self.is_defeated(keys)):
+            # Without anything to remove, the state still shows a third replica what this store had removed itself.
+            if not self.plan(keys, own_removals(keys, self.ttl)) and self.state and keys.head.collection_count:
+                if dot_compare(now.ended, self.before.ended) > 0:
+                    self.plan(keys, [b""])
+        return 0
+
 
 cdef bytes _ended_state(Keyspace keys):
     cdef Buffer state
@@ -44,40 +56,7 @@ cdef bytes _ended_state(Keyspace keys):
         buffer_free(&state)
 
 
-cdef Standing standing_of(Keyspace keys) noexcept nogil:
-    cdef const Head* head = &keys.head
-    cdef TtlWrite kept
-    cdef Standing now = Standing(
-        ttl_after_resets(head), True, newest_reset(head), head.replacement.dot, Dot(0, 0), last_own_update(keys)
-    )
-    if is_repaired(head):
-        # A repair may have overtaken the write that decides. It never restores a TTL that has passed.
-        kept = ttl_of_survivors(head, no_ttl_write(), &keys.nothing)
-        if kept.deadline == head_deadline(head) or not has_passed(kept, keys.clock.now_ms()):
-            now.ttl = kept
-        now.holds = ttl_holds(head, now.ttl)
-    elif head.ttl_count:
-        now.holds = dot_compare(ttl_setter(head), now.ttl.dot) == 0
-    # The delete of a key that has never had a TTL writes no record.
-    if head.has_register and head.tombstone and dot_compare(head.dot, now.removal) > 0:
-        now.removal = head.dot
-    if head.has_lifetimes:
-        now.ended = head.lifetimes.ended
-        if dot_compare(head.lifetimes.deletion, now.removal) > 0:
-            now.removal = head.lifetimes.deletion
-    return now
-
-
-cdef bint _may_have_live_updates(Keyspace keys) noexcept nogil:
-    cdef const Head* head = &keys.head
-    cdef size_t i
-    for i in range(head.size):
-        if is_own(keys, head.rows[i].origin) and row_live(&head.rows[i]):
-            return True
-    return head_live_kinds(head) != 0 or (head.has_register and not head.tombstone and is_own(keys, head.dot.origin))
-
-
-cdef bint _starts_lapse(Keyspace keys, const Standing* before) noexcept nogil:
+cdef bint overturns_expiry(Keyspace keys, const Standing* before) noexcept nogil:
     cdef Standing now = standing_of(keys)
     cdef int64_t now_ms = keys.clock.now_ms()
     if _is_over(keys, before, &now):
@@ -90,10 +69,8 @@ cdef bint _starts_lapse(Keyspace keys, const Standing* before) noexcept nogil:
     )
 
 
-cdef bint may_lapse(Keyspace keys, const Standing* before, bint has_lapses) noexcept nogil:
-    if not ((keys.head.has_expiry or keys.head.has_lifetimes or before.ttl.deadline) and has_unstable_updates(keys)):
-        return False
-    return _may_have_live_updates(keys) and (has_lapses or _starts_lapse(keys, before))
+cdef bint may_lapse(Keyspace keys, const Standing* before) noexcept nogil:
+    return (keys.head.has_expiry or keys.head.has_lifetimes or before.ttl.deadline) and has_unstable_updates(keys)
 
 
 cdef Lapse find_lapse(ExpiryConflicts conflicts):
@@ -106,27 +83,22 @@ cdef Lapse find_lapse(ExpiryConflicts conflicts):
     return None
 
 
-cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot previous, Slice state) except -1:
+cdef int follow_lapse(
+    ExpiryConflicts conflicts, const Standing* before, uint64_t writer, Dot previous, Slice state
+) except -1:
     cdef Keyspace keys = conflicts.keys
-    cdef Standing now = standing_of(keys)
     cdef Lapse lapse = find_lapse(conflicts)
     if lapse is None:
-        if not _starts_lapse(keys, before):
+        if writer == 0:
             return 0
         lapse = Lapse()
         lapse.key, lapse.before, lapse.is_recorded = copied(keys.loaded_key()), before[0], True
-        lapse.writers[head_ttl_dot(&keys.head).origin] = keys.clock.now_ms()
-    cdef bint has_ended = _has_ended(keys, &lapse.before, &now)
-    lapse.is_over = _is_over(keys, &lapse.before, &now)
-    lapse.ttl = now.ended if has_ended else _lifetime_ttl(keys, lapse.before.ttl, now.removal).dot
+        lapse.writers[writer] = keys.clock.now_ms()
+    if before.ttl.deadline == lapse.before.ttl.deadline:
+        lapse.before.at_ms = before.at_ms
     if state.size and not lapse.state:
         lapse.previous, lapse.state = previous, copied(state)
-    if has_ended:
-        lapse.writers = {}
-    if lapse.is_over and lapse.parts is None:
-        # Without anything to remove, the state still shows a third replica what this store had removed itself.
-        if not lapse.plan(keys, own_removals(keys, lapse.ttl)) and lapse.state and keys.head.collection_count:
-            lapse.plan(keys, [b""])
+    lapse.decide(keys)
     conflicts.queue(lapse)
     conflicts.has_lapses = True
     return 0
@@ -136,10 +108,7 @@ cdef int show_removals(ExpiryConflicts conflicts, Dot previous, Slice state) exc
     """A state does not tell this store's removals from those of the end, so the third one would undo them."""
     cdef Keyspace keys = conflicts.keys
     cdef Lapse lapse = find_lapse(conflicts)
-    cdef size_t i
     if not keys.head.collection_count or (lapse is not None and lapse.is_over):
-        return 0
-    if len({keys.own_origin >> 16, *[keys.applied.dots[i].origin >> 16 for i in range(keys.applied.size)]}) < 3:
         return 0
     cdef Leftovers repair = Leftovers()
     repair.key, repair.is_recorded, repair.ttl = copied(keys.loaded_key()), True, keys.head.lifetimes.ended
@@ -199,8 +168,9 @@ cdef bint _is_eviction_of(const Head* head, Dot ttl) noexcept nogil:
     return False
 
 
-cdef inline int64_t _time_of_decision(Keyspace keys) noexcept nogil:
-    return max(keys.clock.now_ms(), <int64_t>(newest_reset(&keys.head).timestamp >> 16))
+cdef inline bint _had_expired(Keyspace keys, const Standing* before) noexcept nogil:
+    """Whether the TTL had passed while the key had it, or by the clock of the newest reset."""
+    return has_passed(before.ttl, max(before.at_ms, <int64_t>(newest_reset(&keys.head).timestamp >> 16)))
 
 
 cdef bint _has_ended(Keyspace keys, const Standing* before, const Standing* now) noexcept nogil:
@@ -211,19 +181,24 @@ cdef bint _has_ended(Keyspace keys, const Standing* before, const Standing* now)
     cdef int order = dot_compare(now.ended, own.dot)
     if order == 0:
         # Without an expiry time, this store's updates have followed the removal of the expired key.
-        return own.deadline != 0 and (before.holds or has_passed(before.ttl, _time_of_decision(keys)))
+        return own.deadline != 0 and (before.holds or _had_expired(keys, before))
     return order > 0 and not _is_collectable(keys, now.ended) and (
-        has_passed(before.ttl, _time_of_decision(keys)) or _is_eviction_of(&keys.head, now.ended)
+        _had_expired(keys, before) or _is_eviction_of(&keys.head, now.ended)
     )
 
 
 cdef bint _is_over(Keyspace keys, const Standing* before, const Standing* now) noexcept nogil:
     cdef const Head* head = &keys.head
-    cdef int64_t now_ms = _time_of_decision(keys)
+    cdef int64_t now_ms = max(keys.clock.now_ms(), <int64_t>(now.reset.timestamp >> 16))
     if _has_ended(keys, before, now):
         return True
-    if not (has_passed(before.ttl, now_ms) and _is_removed(keys, before, now)):
+    if not _had_expired(keys, before):
         return False
+    if not _is_removed(keys, before, now):
+        # A repair is taken back once its TTL has passed.
+        return before.is_repaired and not head_expired(head, now_ms) and has_passed(
+            ttl_of_survivors(head, &keys.nothing), now_ms
+        )
     # A SET keeps concurrent increments, and a state does not show whether a delete has preceded it.
     if head.has_register and not head.tombstone and dot_compare(head_write_dot(head), before.ttl.dot) > 0:
         return False

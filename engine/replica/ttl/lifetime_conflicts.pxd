@@ -1,10 +1,11 @@
 """Conflicts between this store's updates and other replicas' resets of a key, found in its lifetime record.
 
-The rules read only the key's state before and after a merge, so a state has the effect of the changes that it includes:
+The rules read only the key's state before a backlog and after it, so a state has the effect of the changes that it
+includes:
 
-- This store has extended the TTL in time. Then the lifetime did not end, and the removed content is written back.
+- This store has extended the TTL in time. Then the lifetime did not end, and its content returns (extensions.pxd).
 - Its updates belong to a lifetime that has ended. Then they are removed, too (lapses.pxd).
-- They survive a reset that had not seen their TTL. Then they get that one back.
+- Updates survive a reset that had not seen their TTL. Then they get that one back (survivor_ttls.pxd).
 
 Thread safety: needs the lock. The change's key is loaded, and its guards hold.
 """

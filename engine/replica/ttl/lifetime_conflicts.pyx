@@ -1,56 +1,48 @@
 """Finding conflicts in lifetime records; see lifetime_conflicts.pxd."""
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, PART_CLEAR, PART_DEADLINE_OVER, PART_ELEMENT_STATE, PART_EXPIRY, PART_LIFETIMES, PART_REGISTER,
-    PART_REPLACEMENT, REGISTER_TOMBSTONE, Change, Part, change_parse, change_validate, full_state_covers, part_next,
-    put_change,
+    CHANGE_FULL_STATE, PART_CLEAR, PART_DEADLINE_OVER, PART_EXPIRY, PART_LIFETIMES, PART_REGISTER, PART_REPLACEMENT,
+    REGISTER_TOMBSTONE, Change, Part, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
-from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_FIELD_TTL, KIND_STRING, SPACE_USER, TTL_EVICTED, Element, Head, Lifetimes, TtlWrite, element_decode,
-    head_clear, head_deadline, head_kind, head_write_dot,
-)
-from everwrite.crdt.ttl.field_expiry cimport ttl_deadline
+from everwrite.crdt.state cimport SPACE_USER, TTL_EVICTED, Head, Lifetimes, TtlWrite, head_clear, head_write_dot
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, KEY_EVICTION, OTHER_END, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired,
-    lifetimes_decode, newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
+    LifetimeEnd, explicit_ttl, head_lifetimes, lifetimes_decode, newest_reset, newest_ttl_write, next_lifetime_end,
 )
 from everwrite.keys.deltas cimport takes_updates
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
-from everwrite.keys.swept cimport is_sweep_offered, withdraw_sweep
-from everwrite.keys.ttl.ended_states cimport ended_state_in
 from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state, records_lifetimes
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
-    Extension, SurvivorsTtl, begin_extension, checked, copied, has_own_ttl, has_unstable_updates, is_own,
-    last_own_update, load_their_head, outlives, wanted_ttl,
+    checked, copied, has_unstable_updates, is_new_update, is_own, last_own_update, load_their_head,
 )
-from everwrite.replica.ttl.lapses cimport Standing, follow_lapse, may_lapse, show_removals, standing_of
+from everwrite.replica.ttl.extended_ends cimport merge_extended_ends
+from everwrite.replica.ttl.lapses cimport Lapse, find_lapse, follow_lapse, may_lapse, overturns_expiry, show_removals
+from everwrite.replica.ttl.standing cimport Standing, standing_of
+from everwrite.replica.ttl.survivor_ttls cimport SurvivorsTtl, lags_repair, may_need_other_ttl
 from everwrite.replica.ttl.unrecorded_conflicts cimport shows_unrecorded_end
-from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, reader_of
 from everwrite.util.status cimport Status
 
 cdef enum:
-    # Of a state that has been joined ahead in steps. A conflict has it joined again, in one step and in memory.
-    REJOINED_BYTES_MAX = 4 * ENDED_STATE_BYTES_MAX
+    LATE_MS = 2000      # an older change is part of a backlog
 
 
 cdef struct BeforeMerge:
     # What the rules compare with the loaded key after a merge.
     Standing own
-    TtlWrite written        # the newest explicit write of the TTL
+    TtlWrite held           # as in `SurvivorsTtl`
     Dot dropped             # these three as in the lifetime record
     Dot restart
     Dot repair
     uint64_t unseen         # a checksum of its unseen writes
     Dot replacement
+    Dot register
 
 
 cdef bint is_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil:
@@ -105,7 +97,7 @@ cdef int _keep_overwritten_ttl(Keyspace keys, const Change* change) noexcept nog
     if vector_covers(keys.key_horizon(), held.origin, held.timestamp) or not takes_updates(keys):
         return Status.OK
     if change.flags & CHANGE_FULL_STATE:
-        if load_their_head(keys, change) and keys.theirs.has_expiry and _is_new_update(keys, keys.theirs.expiry_dot):
+        if load_their_head(keys, change) and keys.theirs.has_expiry and is_new_update(keys, keys.theirs.expiry_dot):
             given = keys.theirs.expiry_dot
     else:
         while part_next(&r, &part) == 1:
@@ -118,12 +110,12 @@ cdef int _keep_overwritten_ttl(Keyspace keys, const Change* change) noexcept nog
 
 cdef void _note_before(Keyspace keys, BeforeMerge* before) noexcept nogil:
     cdef const Head* head = &keys.head
-    before.written, before.own = explicit_ttl(head), standing_of(keys)
+    before.held, before.own = explicit_ttl(head), standing_of(keys)
     # A delete that follows another store's SET may leave no trace of it, so the updates before it keep their TTL.
     if head.has_register and not head.tombstone and before.own.updated < head_write_dot(head).timestamp:
         if dot_compare(newest_ttl_write(head).dot, head_write_dot(head)) < 0:
-            before.written = newest_ttl_write(head)
-    before.unseen, before.replacement = _unseen_checksum(head), head.replacement.dot
+            before.held = newest_ttl_write(head)
+    before.unseen, before.replacement, before.register = _unseen_checksum(head), head.replacement.dot, head.dot
     before.dropped = before.restart = before.repair = Dot(0, 0)
     if head.has_lifetimes:
         before.dropped, before.restart = head.lifetimes.dropped.dot, head.lifetimes.restart
@@ -143,35 +135,57 @@ cdef int merge_recorded(ExpiryConflicts conflicts, const Change* change) noexcep
     status = merge_change(conflicts.keys, change)
     if status < 0:
         return status
-    if may_lapse(conflicts.keys, &before.own, conflicts.has_lapses) or _may_lose_ttl(conflicts.keys, &before):
-        return _queue_after_merge(conflicts, &before, Dot(0, 0), empty_slice())
+    if (
+        _needs_ttl_repair(conflicts.keys, &before) or _starts_lapse(conflicts.keys, change, &before)
+        or (conflicts.has_lapses and may_lapse(conflicts.keys, &before.own))
+    ):
+        return _queue_after_merge(conflicts, change, &before, Dot(0, 0), empty_slice())
     return status
 
 
-# ---- updates that have survived a reset ----
-
-
-cdef bint _may_lose_ttl(Keyspace keys, const BeforeMerge* before) noexcept nogil:
-    """Whether the merge has changed what decides the TTL, and survivors should have another one."""
+cdef bint _has_changed_ttls(Keyspace keys, const BeforeMerge* before) noexcept nogil:
+    """Whether the merge has changed something that decides the TTL."""
     cdef const Head* head = &keys.head
     cdef bint changed = (
         dot_compare(newest_reset(head), before.own.reset) != 0
-        or dot_compare(explicit_ttl(head).dot, before.written.dot) != 0
+        or dot_compare(explicit_ttl(head).dot, before.own.written) != 0
         or dot_compare(head.replacement.dot, before.replacement) != 0
+        or dot_compare(head.dot, before.register) != 0
     )
-    # A delete may have removed the survivors for which this store has repaired the TTL.
-    if is_repaired(head) and is_own(keys, head.expiry_dot.origin) and head_deadline(head):
-        if dot_compare(newest_reset(head), before.own.reset) != 0:
-            return True
     if head.has_lifetimes:
         changed |= dot_compare(head.lifetimes.dropped.dot, before.dropped) != 0
         changed |= dot_compare(head.lifetimes.restart, before.restart) != 0
-        changed |= dot_compare(head.lifetimes.repair, before.repair) != 0 or _unseen_checksum(head) != before.unseen
-    return changed and wanted_ttl(keys, before.written).deadline != head_deadline(head)
+        changed |= _unseen_checksum(head) != before.unseen
+        changed |= dot_compare(head.lifetimes.repair, before.repair) != 0 and not lags_repair(keys)
+    return changed
+
+
+cdef inline bint _needs_ttl_repair(Keyspace keys, const BeforeMerge* before) noexcept nogil:
+    return _has_changed_ttls(keys, before) and may_need_other_ttl(keys)
+
+
+cdef bint _starts_lapse(Keyspace keys, const Change* change, const BeforeMerge* before) noexcept nogil:
+    """Whether the key's standing before this merge must be kept. A state has timestamp 0, and so is late."""
+    if not may_lapse(keys, &before.own):
+        return False
+    if <int64_t>(change.dot.timestamp >> 16) < keys.clock.now_ms() - <int64_t>LATE_MS:
+        if _has_changed_ttls(keys, before):
+            return True
+    return overturns_expiry(keys, &before.own)
+
+
+cdef uint64_t _writer_of(Keyspace keys, const Change* change) noexcept nogil:
+    """The origin of a delta; of a state, the other origin that has updated the loaded key last."""
+    cdef Dot newest = change.dot
+    cdef size_t i
+    for i in range(keys.head.size if change.flags & CHANGE_FULL_STATE else 0):
+        if keys.head.rows[i].context > newest.timestamp and not is_own(keys, keys.head.rows[i].origin):
+            newest = Dot(keys.head.rows[i].origin, keys.head.rows[i].context)
+    return newest.origin
 
 
 cdef int _queue_after_merge(
-    ExpiryConflicts conflicts, const BeforeMerge* before, Dot previous, Slice state
+    ExpiryConflicts conflicts, const Change* change, const BeforeMerge* before, Dot previous, Slice state
 ) noexcept with gil:
     """`previous` and `state`: for `follow_lapse`."""
     cdef Keyspace keys = conflicts.keys
@@ -179,12 +193,12 @@ cdef int _queue_after_merge(
     try:
         key = copied(keys.loaded_key())
         checked(keys, keys.load(SPACE_USER, bytes_slice(key)))
-        if _may_lose_ttl(keys, before):
+        if _needs_ttl_repair(keys, before):
             repair = SurvivorsTtl()
-            repair.key, repair.held = key, before.written
+            repair.key, repair.held = key, before.held
             conflicts.queue_urgent(repair)
-        if state.size or may_lapse(keys, &before.own, conflicts.has_lapses):
-            follow_lapse(conflicts, &before.own, previous, state)
+        writer = _writer_of(keys, change) if _starts_lapse(keys, change, before) else 0
+        follow_lapse(conflicts, &before.own, writer, previous, state)
         return Status.OK
     except BaseException as error:
         # Native callers take no exception.
@@ -213,10 +227,6 @@ cdef bint has_lifetime_ends(Keyspace keys, const Change* change) noexcept nogil:
     return record != NULL and record.ends.size != 0
 
 
-cdef inline bint _is_new_update(Keyspace keys, Dot dot) noexcept nogil:
-    return keys.key_context(dot.origin) < dot.timestamp
-
-
 cdef bint _brings_new_end(Keyspace keys, const Change* change) noexcept nogil:
     cdef const Lifetimes* record = _their_lifetimes(keys, change)
     cdef LifetimeEnd end
@@ -224,73 +234,26 @@ cdef bint _brings_new_end(Keyspace keys, const Change* change) noexcept nogil:
         return False
     cdef Reader ends = reader_of(buffer_slice(&record.ends))
     while next_lifetime_end(&ends, &end):
-        if _is_new_update(keys, end.dot):
+        if is_new_update(keys, end.dot):
             return True
     return False
-
-
-cdef class NewEnd:
-    """A `LifetimeEnd` that the loaded key does not include."""
-
-    cdef Dot dot
-    cdef Dot ttl
-    cdef Dot previous
-    cdef int cause
-    cdef bint is_apart
-    cdef bytes inline_state
-
-    cdef bytes state(self, Keyspace keys, const Change* change):
-        cdef Slice found
-        if not self.is_apart:
-            return self.inline_state
-        checked(keys, ended_state_in(keys, change, self.dot, &found))
-        return copied(found)
-
-
-cdef list _new_ends(Keyspace keys, const Lifetimes* record, bint of_state):
-    """Sorted so that each state follows those of the ends that it includes."""
-    cdef Reader r = reader_of(buffer_slice(&record.ends))
-    cdef LifetimeEnd end
-    cdef NewEnd found
-    ends = []
-    while next_lifetime_end(&r, &end):
-        if _is_new_update(keys, end.dot):
-            found = NewEnd()
-            found.dot, found.ttl, found.previous = end.dot, end.ttl, end.previous
-            found.cause, found.is_apart = end.cause, end.is_apart
-            # A delta follows the changes that its state shows, which can be large.
-            found.inline_state = copied(end.state) if of_state else b""
-            ends.append((end.previous.timestamp if _is_new_update(keys, end.previous) else 0, len(ends), found))
-    return [each for _, _, each in sorted(ends)]
 
 
 cdef int _merge_ends(ExpiryConflicts conflicts, const Change* change, BeforeMerge* before) noexcept with gil:
     """Merge a change that ends lifetimes. `keys.theirs` has its record."""
     cdef Keyspace keys = conflicts.keys
     cdef Dot previous = newest_lifetime_end(keys)
-    cdef Dot ended = keys.theirs.lifetimes.ended
-    cdef Extension extension
-    cdef NewEnd end
-    cdef Dot extended
+    cdef Lapse note
     cdef Buffer state
     buffer_init(&state)
     try:
-        ends = _new_ends(keys, keys.theirs.lifetimes, change.flags & CHANGE_FULL_STATE)
-        for end in ends:
-            ended = end.ttl if dot_compare(end.ttl, ended) > 0 else ended   # the removal of leftovers does not raise it
         if has_unstable_updates(keys) and not _includes_own_updates(keys, change):
             checked(keys, put_ended_state(keys, &state))
-        extension = conflicts.find_extension()
-        if extension is not None and dot_compare(ended, extension.ttl) > 0:
-            extension.cancel()      # a newer TTL has passed
-            conflicts.keep_extension(extension)
-        extended = _own_ttl(keys, Dot(0, 0)).dot if extension is None else extension.ttl
-        if extended.timestamp and change.flags and not (is_sweep_offered() and change.parts.size > REJOINED_BYTES_MAX):
-            _merge_ended_states(conflicts, change, ends, ended, extended)
-        _merge_keeping_extended(conflicts, change, ends, ended)
+        note = find_lapse(conflicts)
+        merge_extended_ends(conflicts, change, keys.theirs.lifetimes, &before.own if note is None else &note.before)
         if keys.errors.failed:
             return Status.ERR_FAILED
-        if _queue_after_merge(conflicts, before, previous, buffer_slice(&state)) < 0:
+        if _queue_after_merge(conflicts, change, before, previous, buffer_slice(&state)) < 0:
             return Status.ERR_FAILED
         if state.size and dot_compare(before.own.ended, standing_of(keys).ended) < 0:
             show_removals(conflicts, previous, buffer_slice(&state))
@@ -314,194 +277,3 @@ cdef bint _includes_own_updates(Keyspace keys, const Change* change) noexcept no
         if part.tag == PART_CLEAR and seen_covers(&seen, own):
             return True
     return False
-
-
-cdef int _merge_ended_states(
-    ExpiryConflicts conflicts, const Change* change, list ends, Dot ended, Dot extended
-) except -1:
-    """Merge what the key held before each end of a TTL up to `extended`, as the log would have brought it.
-
-    The change includes these states, so it leaves the same result with and without them, and they need no logging.
-    """
-    cdef Keyspace keys = conflicts.keys
-    cdef Change earlier
-    cdef NewEnd end
-    key = copied(keys.loaded_key())
-    for end in ends:
-        keys.encoded.size = 0
-        checked(keys, put_change(&keys.encoded, CHANGE_FULL_STATE, Dot(0, 0), 0, change.key))
-        body = copied(buffer_slice(&keys.encoded)) + end.state(keys, change)
-        if not _is_included(keys, body, change):
-            continue
-        # The condition of a newer TTL can fail against this store's.
-        if dot_compare(end.ttl, extended) >= 0 and keys.theirs.ttl_count == 0:
-            continue
-        withdraw_sweep()    # if the change was joined ahead, it was with the key as it is now
-        change_parse(bytes_slice(body), &earlier)
-        if _is_new_update(keys, end.previous):
-            _merge_keeping_extended(conflicts, &earlier, ends, ended)
-        else:
-            checked(keys, merge_change(keys, &earlier))
-        checked(keys, keys.load(SPACE_USER, bytes_slice(key)))
-    return 0
-
-
-cdef bint _is_included(Keyspace keys, bytes body, const Change* change) except -1:
-    """Whether `body` is a valid state, and the loaded key and the state `change` together include it.
-
-    If so, `keys.theirs` has its head.
-    """
-    cdef uint64_t newest = 0
-    cdef Change earlier
-    cdef Dot dot
-    cdef size_t i
-    if change_validate(bytes_slice(body), True, &newest) < 0:
-        return False
-    change_parse(bytes_slice(body), &earlier)
-    load_their_head(keys, &earlier)
-    for i in range(keys.theirs.size):
-        dot = Dot(keys.theirs.rows[i].origin, keys.theirs.rows[i].context)
-        if _is_new_update(keys, dot) and not full_state_covers(change, dot):
-            return False
-    return True
-
-
-cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change, list ends, Dot ended) except -1:
-    """Merge a change that has the first new one of `ends`. Keep what it removes if this store has extended that."""
-    cdef Keyspace keys = conflicts.keys
-    cdef NewEnd each, end = None
-    cdef Extension repair = None
-    for end in ends:
-        if _is_new_update(keys, end.dot):
-            repair = _extension_of(conflicts, end, ended)
-            break
-    if repair is None:
-        return checked(keys, merge_change(keys, change))
-    entries = repair.copy_entries(keys) if not TRAITS[repair.kind].rights else {}
-    for each in ends:
-        if _is_new_update(keys, each.dot):
-            if each.cause != OTHER_END:
-                repair.restarts.setdefault(each.dot.origin, each.dot.timestamp)
-            if change.flags and dot_compare(each.ttl, repair.ttl) <= 0:
-                _add_unseen_elements(keys, repair, each.state(keys, change), entries)
-    checked(keys, merge_change(keys, change))
-    checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
-    if is_set_anew(keys, repair.kind):
-        return 0    # a SET, which replaces value and TTL
-    repair.keep_removed(keys, entries)
-    if dot_compare(explicit_ttl(&keys.head).dot, repair.ttl) <= 0:
-        repair.expiry = keys.head.expiry_dot
-    if repair.content or head_deadline(&keys.head) != repair.deadline:
-        repair.writers[end.dot.origin] = keys.clock.now_ms()
-    if not repair.writers:
-        repair.restarts.clear()
-    repair.is_watched = True
-    return conflicts.keep_extension(repair)
-
-
-cdef int _add_unseen_elements(Keyspace keys, Extension repair, bytes state, entries) except -1:
-    """If an ended state has no head, add its elements to `entries` that have an update which the loaded key lacks."""
-    cdef const Element* element = &keys.their_element
-    cdef Reader r = reader_of(bytes_slice(state))
-    cdef int kind = KIND_BITS if repair.kind == KIND_STRING else repair.kind
-    cdef bint is_unseen = False
-    cdef Part part
-    cdef size_t i
-    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT_STATE and part.kind in (kind, KIND_FIELD_TTL):
-        if not _decodes_as_element(part.kind, part.name, part.value, &keys.their_element):
-            break
-        if part.kind == KIND_FIELD_TTL:     # of the field before it
-            if is_unseen and ttl_deadline(element) > 0:
-                repair.field_deadlines.put(copied(part.name), b"%d" % ttl_deadline(element))
-            continue
-        is_unseen = False
-        for i in range(element.size):
-            is_unseen |= _is_new_update(keys, element.dots[i].dot)
-        for i in range(element.row_count):
-            is_unseen |= _is_new_update(keys, Dot(element.rows[i].origin, element.rows[i].counter))
-        if is_unseen:
-            entries.put(copied(part.name), copied(part.value))
-            repair.field_deadlines.discard(copied(part.name))
-    return 0
-
-
-cdef bint _decodes_as_element(int kind, Slice name, Slice stored, Element* into) noexcept nogil:
-    cdef size_t i
-    if not element_name_fits(kind, name) or element_decode(into, stored) < 0:
-        return False
-    for i in range(into.size):
-        if not element_value_fits(kind, into.dots[i].value):
-            return False
-    return True
-
-
-cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, Dot ended):
-    """This store's extension of the lifetime that `end` has ended, or None. `ended`: the newest one that has."""
-    cdef Keyspace keys = conflicts.keys
-    cdef Extension repair = conflicts.find_extension()
-    if repair is not None and not repair.is_replaced(keys) and dot_compare(end.ttl, repair.ttl) < 0:
-        return None if end.cause == KEY_EVICTION and repair.deadline else repair
-    cdef Standing now = standing_of(keys)
-    cdef TtlWrite own = _own_ttl(keys, end.ttl)
-    cdef int order = dot_compare(ended, own.dot)
-    if not (own.dot.timestamp and head_kind(&keys.head) and outlives(&keys.head, end.ttl)):
-        return None
-    if has_passed(own, keys.clock.now_ms()) or order > 0 or (order == 0 and now.holds):
-        return None
-    if order < 0 and not now.holds and dot_compare(now.ttl.dot, own.dot) == 0:
-        return None     # its condition has failed, which a repair may hide
-    if end.cause == KEY_EVICTION and own.deadline:
-        return None     # only a PERSIST prevents an eviction
-    if own.deadline == 0 and _has_end_of(&keys.head, own.dot):
-        return None     # it is no PERSIST: the removal of leftovers has ended it
-    # The TTL is that of a later lifetime, or of another value.
-    if dot_compare(now.ended, end.ttl) >= 0 or _has_restarted_since(&keys.head, end.ttl):
-        return None
-    if dot_compare(now.removal, end.ttl) > 0 or dot_compare(head_write_dot(&keys.head), end.ttl) > 0:
-        return None
-    if is_own(keys, now.reset.origin) and dot_compare(now.reset, end.ttl) > 0:
-        if not keys.head.has_lifetimes or dot_compare(keys.head.lifetimes.reset_saw, end.ttl) < 0:
-            return None
-    repair = begin_extension(keys)
-    repair.ttl, repair.deadline, repair.register = own.dot, own.deadline, keys.head.dot
-    return repair
-
-
-cdef bint _has_end_of(const Head* head, Dot ttl) noexcept nogil:
-    cdef Reader ends = reader_of(buffer_slice(&head.lifetimes.ends) if head.has_lifetimes else empty_slice())
-    cdef LifetimeEnd end
-    while next_lifetime_end(&ends, &end):
-        if dot_compare(end.ttl, ttl) == 0:
-            return True
-    return False
-
-
-cdef bint _has_restarted_since(const Head* head, Dot ttl) noexcept nogil:
-    cdef Reader ends = reader_of(buffer_slice(&head.lifetimes.ends) if head.has_lifetimes else empty_slice())
-    cdef LifetimeEnd end
-    while next_lifetime_end(&ends, &end):
-        if end.cause != OTHER_END and dot_compare(end.dot, ttl) > 0:
-            return True
-    return False
-
-
-cdef TtlWrite _own_ttl(Keyspace keys, Dot ended) noexcept nogil:
-    """The loaded key's TTL before other stores' resets and repairs, if this store has set it; else timestamp 0.
-
-    `ended`: the TTL that a refill must have seen.
-    """
-    cdef const Head* head = &keys.head
-    cdef TtlWrite write = explicit_ttl(head)
-    cdef Dot reset = newest_reset(head)
-    if dot_compare(write.dot, reset) >= 0 and not is_repaired(head):
-        return TtlWrite(write.dot, head_deadline(head), 0) if has_own_ttl(keys) else no_ttl_write()
-    # The refill of a key that was emptied in time drops the TTL, as PERSIST does.
-    if dot_compare(write.dot, reset) < 0 and is_own(keys, reset.origin):
-        if head.has_lifetimes and dot_compare(head.lifetimes.reset_saw, ended) >= 0:
-            return TtlWrite(reset, 0, 0)
-        return no_ttl_write()
-    if is_own(keys, write.dot.origin) and not (
-        head.has_lifetimes and dot_compare(write.dot, head.lifetimes.dropped.dot) <= 0
-    ):
-        return write
-    return no_ttl_write()

@@ -19,9 +19,9 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
-    Extension, Leftovers, LostTtl, begin_extension, checked, copied, has_own_ttl, is_own, load_their_head,
-    outlives, shows_survivors,
+    Leftovers, LostTtl, checked, copied, has_own_ttl, is_own, load_their_head, outlives, shows_survivors,
 )
+from everwrite.replica.ttl.extensions cimport Extension, begin_extension
 from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, reader_of
@@ -123,7 +123,7 @@ cdef int _merge_extended(ExpiryConflicts conflicts, const Change* change, Dot en
         checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
         if is_set_anew(keys, repair.kind):
             return status    # a SET, which replaces value and TTL
-        repair.keep_removed(keys, before)
+        repair.keep_removed(keys, before, None)
         if state and not repair.content:
             return status
         if deadline or not repair.writers:

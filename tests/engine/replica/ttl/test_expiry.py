@@ -6,6 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 import everwrite
+from everwrite.api.expiry import repair_all
 from everwrite.bindings import access
 from everwrite.crdt.stability import encode_report
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
@@ -214,7 +215,8 @@ def test_a_repair_waits_for_the_backlog_and_keeps_newer_fields():
     b.map(KEY)[b"seen"] = b"1"
     exchange_one_way(b, a)
     at(20.5, a, b)
-    assert a.repair_expiry() == 0
+    a.repair_expiry()
+    assert dict(a.map(KEY)) == {b"seen": b"1"}
     b.map(KEY)[b"user"] = b"new"
     exchange_one_way(b, a)
     assert a.repair_expiry() == 1
@@ -312,7 +314,7 @@ def test_a_removal_that_arrives_before_the_repair_holds(others):
     at(20, a, c)
     exchange_one_way(b, a)
     exchange_one_way(c, a)
-    a.repair_expiry(wait=False)
+    repair_all(a)
     assert set(a.set(KEY)) == {b"stays", b"new"}
 
 
@@ -361,7 +363,7 @@ def test_a_large_collection_is_restored_in_several_changes():
     at(20, a, b)
     b.set(KEY).add(b"new")
     exchange_one_way(b, a)
-    assert a.repair_expiry(wait=False) == 3
+    assert a.repair_expiry(wait=False) == 1 + 3  # the first passes this store's removals on
     assert set(a.set(KEY)) == members | {b"new"}
 
 

@@ -6,6 +6,7 @@ The notation is that of `interleavings/domains.py`: `k` is the key, `j` a tempor
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
@@ -111,6 +112,11 @@ class History(NamedTuple):
         steps = {int(at): Step("ABC".index(region), operation) for at, region, operation in _STEP.findall(listed)}
         return cls(kind, "" if setup == "nothing" else setup, tuple(map(steps.get, range(STEPS))))
 
+    def in_one_region(self) -> History:
+        """The same commands, all run by the first region."""
+        steps = (step and Step(0, step.operation.replace("@", str(step.region + 1))) for step in self.steps)
+        return self._replace(steps=tuple(steps))
+
     def __str__(self) -> str:
         steps = (f"{at}:{'ABC'[step.region]}({step.operation})" for at, step in enumerate(self.steps) if step)
         return f"{self.setup or 'nothing'}; {' '.join(steps)}"
@@ -141,13 +147,28 @@ def _operation(draw: Random, kind: Type) -> str:
     )
 
 
+def _contended_operation(draw: Random, kind: Type) -> str:
+    expire = f"pexpire k {draw.choice(TTLS_MS)} {draw.choice(('nx', 'nx', 'gt', 'lt', 'xx'))}"
+    if draw.random() < 0.4:
+        return draw.choice([expire, f"{draw.choice(kind.updates)} / {expire}"])
+    return _operation(draw, kind)
+
+
+def _history(draw: Random, regions: int, name: str, activity: float, operation: Callable[..., str]) -> History:
+    kind = _EVERY_TYPE[name]
+    setup = draw.choice(["", kind.fill, *(f"{kind.fill} / pexpire k {ttl}" for ttl in TTLS_MS)])
+    steps = (
+        Step(draw.randrange(regions), operation(draw, kind)) if draw.random() < activity else None for _ in range(STEPS)
+    )
+    return History(name, setup, tuple(steps))
+
+
 def random_history(draw: Random, regions: int, name: str = "") -> History:
     """A history in which some steps are idle, of the type `name` or of any."""
     name = name or draw.choice(list(TYPES))
-    kind, activity = _EVERY_TYPE[name], draw.choice((0.5, 0.8))
-    setup = draw.choice(["", kind.fill, *(f"{kind.fill} / pexpire k {ttl}" for ttl in TTLS_MS)])
-    steps = (
-        Step(draw.randrange(regions), _operation(draw, kind)) if draw.random() < activity else None
-        for _ in range(STEPS)
-    )
-    return History(name, setup, tuple(steps))
+    return _history(draw, regions, name, draw.choice((0.5, 0.8)), _operation)
+
+
+def contended_history(draw: Random, regions: int) -> History:
+    """A history with few idle steps and many conditional TTLs."""
+    return _history(draw, regions, draw.choice(list(TYPES)), 0.8, _contended_operation)

@@ -1,13 +1,21 @@
 """A history ends with the same content and TTL, whether it arrives by log, by states or by anti-entropy."""
 
+from pathlib import Path
 from random import Random
 
 import pytest
 
-from tests.server.services.conflicts.deliveries.histories import LARGE_TYPES, STEPS, History, Step, random_history
-from tests.server.services.conflicts.deliveries.world import OTHER_WAYS, fused_log, log, new_world, states
+from tests.server.services.conflicts.deliveries.histories import (
+    LARGE_TYPES,
+    STEPS,
+    History,
+    Step,
+    contended_history,
+    random_history,
+)
+from tests.server.services.conflicts.deliveries.world import OTHER_WAYS, anti_entropy, fused_log, log, new_world, states
 from tests.server.services.conflicts.interleavings.wire import PONG
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 LAST_MEETING = {STEPS: [(0, 1)]}
 SCHEDULES = {
@@ -15,7 +23,9 @@ SCHEDULES = {
     "two regions that meet twice": (2, {3: [(1, 0)], **LAST_MEETING}),
     "three regions": (3, {STEPS: [(0, 1), (1, 2), (2, 0)]}),
     "three regions of which two meet twice": (3, {3: [(1, 0)], STEPS: [(0, 1), (1, 2), (2, 0)]}),
+    "three regions that meet in turns": (3, {2: [(1, 2)], 4: [(2, 0)], STEPS: [(0, 1), (1, 2), (2, 0)]}),
 }
+POLICIES = ["lww", "delete-wins", "siblings"]
 every_way = pytest.mark.parametrize("way", [log, *OTHER_WAYS])
 
 
@@ -40,11 +50,11 @@ def differences(directory, histories, count, meetings, policy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("policy", ["lww", "delete-wins", "siblings"])
+@pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize(("count", "meetings"), SCHEDULES.values(), ids=SCHEDULES)
 def test_every_way_of_delivery_gives_the_same(tmp_path, count, meetings, policy):
-    draw = Random(0)
-    histories = [random_history(draw, count) for _ in range(sized(250, 3000))]
+    draw = Random(seed_range(1)[0])
+    histories = [make(draw, count) for make in (random_history, contended_history) for _ in range(sized(125, 3000))]
     assert differences(tmp_path, histories, count, meetings, policy) == {}
 
 
@@ -83,6 +93,24 @@ def test_a_member_that_its_region_still_shows_stays_as_long_as_the_set(tmp_path,
     assert lost == []
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("way", [log, states, anti_entropy])
+def test_regions_that_meet_after_every_step_act_as_one(tmp_path, way):
+    """Nothing is concurrent and nothing becomes stable, so no rule for conflicts may apply."""
+    draw = Random(seed_range(1)[0])
+    operations = ["set k v px 1000000", "set k 5", "del k", "sadd k @", "incr k", "pexpire k 900000 nx"]
+    histories = [
+        history("set", "", *(Step(draw.randrange(3), draw.choice(operations)) for _ in range(STEPS)))
+        for _ in range(sized(500, 6000))
+    ]
+    kinds = ("string", "counter", "set", "hash", "list", "bitmap")
+    histories += [random_history(draw, 3, kind) for kind in kinds for _ in range(sized(30, 600))]
+    meetings = {at: [(0, 1), (1, 2), (2, 0), (0, 1)] for at in range(STEPS + 1)}
+    alone = outcomes(tmp_path / "alone", [each.in_one_region() for each in histories], log, 3, meetings)
+    together = outcomes(tmp_path, histories, way, 3, meetings)
+    assert [str(each) for each, one, other in zip(histories, alone, together, strict=True) if one != other] == []
+
+
 # By type, histories of three regions with what they show after the last meeting.
 THREE_REGIONS = [
     # A delete has dropped an end from the record, and the floor of that end must not restore anything.
@@ -104,6 +132,21 @@ THREE_REGIONS = [
         "set",
         "nothing; 0:B(sadd k b / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000 nx) 5:A(sadd k c)",
         b"*3\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n:938900",
+    ),
+    # The first LT has made the NX fail, although the second one has a shorter TTL.
+    (
+        "set",
+        (
+            "sadd k x; 1:A(pexpire k 1000000 lt) 2:C(pexpire k 15000 nx) 3:C(sadd k c) "
+            "4:C(sadd k c / pexpire k 15000 nx) 5:A(sadd k a / pexpire k 15000 lt)"
+        ),
+        b":3900",
+    ),
+    # Another region has replaced the value whose TTL was extended, so its expired content does not return.
+    (
+        "set",
+        "sadd k x; 0:B(del k / sadd k b / pexpire k 15000) 2:A(pexpire k 1000000) 4:B(sadd k new)",
+        b"*1\r\n$3\r\nnew\r\n:-1",
     ),
     # The NX fails although a repair of the TTL has overtaken it.
     (
@@ -175,32 +218,13 @@ def test_three_regions_end_as_one_would(tmp_path, way):
         assert expected in shown.replace(PONG, b""), text
 
 
-# Too rare for a sample: the rules once needed a SET or a replacement that had lost, or missed one of its changes.
-RARE = [
-    ("counter", "nothing; 1:B(del k / incr k / pexpire k 1000000) 2:A(set k 5) 4:A(del k / incr k)"),
-    ("counter", "nothing; 1:B(incr k / pexpire k 1000000 nx) 3:A(del k / incr k) 4:C(set k 5) 5:A(del k / incr k)"),
-    ("counter", "incr k / pexpire k 1000000; 2:B(del k / incr k) 4:C([del k / incr k / pexpire k 25000]) 5:A(del k)"),
-    (
-        "counter",
-        (
-            "incr k / pexpire k 25000; 1:C(del k / incr k / pexpire k 1000000) 2:A(set k 5) "
-            "4:B(incr k / pexpire k 15000 nx)"
-        ),
-    ),
-    ("set", "sadd k x; 2:C(sadd k c / pexpire k 1000000 nx) 4:A([del k / sadd k a]) 5:C(pexpire k 1000000 gt)"),
-    (
-        "set",
-        (
-            "sadd k x / pexpire k 15000; 0:C(pexpire k 1000000 gt) 2:A(del k / sadd k a) "
-            "3:C(sadd k c / pexpire k 25000) 4:C(persist k) 5:B(sadd k b / pexpire k 25000 nx)"
-        ),
-    ),
-]
-
-
+@pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("schedule", list(SCHEDULES)[2:])
-def test_rare_histories_end_alike(tmp_path, schedule):
-    assert differences(tmp_path, [History.parse(*each) for each in RARE], *SCHEDULES[schedule], "lww") == {}
+def test_rare_histories_end_alike(tmp_path, schedule, policy):
+    """A sample is too small to draw them. Each needs a rule that reads only the states before and after a meeting."""
+    lines = Path(__file__).with_name("rare.txt").read_text().splitlines()
+    histories = [History.parse(*line.split(": ", 1)) for line in lines]
+    assert differences(tmp_path, histories, *SCHEDULES[schedule], policy) == {}
 
 
 @every_way
@@ -264,7 +288,7 @@ def test_a_repair_that_arrives_expired_spares_a_region_that_never_had_its_ttl(tm
 @every_way
 def test_an_extension_restores_no_entry_that_a_third_region_has_trimmed(tmp_path, way):
     text = (
-        "xadd k * f old; 1:A(del k / xadd k * f trimmed) 2:B([del k / xadd k * f kept / pexpire k 25000])"
+        "xadd k * f old; 1:A(xadd k * f trimmed) 2:B(xadd k * f kept / pexpire k 25000)"
         " 3:A(xtrim k maxlen 1) 4:C(xadd k * f 3 / pexpire k 25000) 5:B(xadd k * f new)"
     )
     schedule = SCHEDULES["three regions of which two meet twice"]

@@ -1,0 +1,22 @@
+"""The TTL of a key in which updates have survived a delete or a restart, and the repair that writes it.
+
+Invariant: the wanted TTL is a function of the joined state and the time. It ignores earlier repairs, and does not
+depend on the store that computes it. Each store with unstable updates of the key corrects a head that shows another
+one, so the last repair is the same whatever order the changes have arrived in.
+
+Thread safety: needs the lock. The key is loaded.
+"""
+
+from everwrite.crdt.state cimport TtlWrite
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.ttl.expiry_repairs cimport Repair
+
+
+cdef class SurvivorsTtl(Repair):
+    cdef TtlWrite held           # the write that this store's updates had before the merge, for the report of a race
+
+
+# False if the head shows the wanted TTL whoever has written the key's content.
+cdef bint may_need_other_ttl(Keyspace keys) noexcept nogil
+# Whether the writer of a repair may have had updates that this store lacks. They would overrule each other forever.
+cdef bint lags_repair(Keyspace keys) noexcept nogil

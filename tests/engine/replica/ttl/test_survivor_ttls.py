@@ -1,0 +1,130 @@
+"""Stores agree on the TTL of survivors, and a repair never takes away what a client has relied on."""
+
+import pytest
+
+from everwrite.api.expiry import repair_all
+from everwrite.bindings import access
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, at, resync, sharing
+from tests.support.stores import exchange, send_changes, stream_changes
+
+every_way = pytest.mark.parametrize("deliver", [send_changes, resync])
+
+
+def with_survivor(count):
+    """The first store has added a member with a TTL of 1,000 s. The second has then refilled the key, unaware."""
+    a, b, *others = stores = sharing(count)
+    at(1, *stores)
+    a.set(KEY).add(b"survivor")
+    a.expire(KEY, 999)
+    at(2, *stores)
+    b.delete(KEY)
+    b.set(KEY).add(b"refill")
+    at(5, *stores)
+    return a, b, *others
+
+
+def expiry_s(db):
+    ttl = db.ttl(KEY)
+    return None if ttl is None else round((db.wall_ms() - NOW_MS) / 1000 + ttl)
+
+
+@every_way
+def test_the_deleting_store_shows_the_ttl_of_survivors_without_their_stores_repair(deliver):
+    a, b = with_survivor(2)
+    deliver(a, b)
+    repair_all(b)
+    assert (set(b.set(KEY)), expiry_s(b)) == ({b"survivor", b"refill"}, 1000)
+
+
+@every_way
+def test_a_ttl_is_taken_back_if_the_backlog_removes_the_survivors(deliver):
+    a, b = with_survivor(2)
+    a.set(KEY).remove(b"survivor")
+    at(10, a, b)
+    deliver(a, b)
+    repair_all(b)
+    assert (set(b.set(KEY)), expiry_s(b)) == ({b"refill"}, None)
+
+
+@every_way
+def test_a_ttl_stays_once_a_client_has_written_under_it(deliver):
+    a, b, c = with_survivor(3)
+    c.set_time(NOW_MS + 500)
+    c.expire(KEY, 500)
+    at(5, a, b, c)
+    exchange(a, b)
+    b.set(KEY).add(b"later")
+    b.set(KEY).remove(b"survivor")
+    at(6, a, b, c)
+    deliver(c, b)
+    repair_all(b)
+    assert (set(b.set(KEY)), expiry_s(b)) == ({b"refill", b"later"}, 1000)
+
+
+@every_way
+def test_a_repair_does_not_override_a_newer_ttl_that_it_has_missed(deliver):
+    a, b, c = with_survivor(3)
+    c.set(KEY).add(b"third")
+    c.expire(KEY, 5000)
+    at(6, a, b, c)
+    exchange(a, b)
+    at(2000, a, b, c)
+    deliver(a, c)
+    assert b"third" in c.set(KEY)
+    assert expiry_s(c) == 5005
+
+
+def test_stores_with_different_updates_do_not_overrule_each_other_forever():
+    """The survivor reaches only one of them, as when one link between regions is down."""
+    a, b, c = sharing(3)
+    at(1, a, b, c)
+    a.set(KEY).add(b"survivor")
+    c.expire(KEY, 999)
+    at(2, a, b, c)
+    b.delete(KEY)
+    b.set(KEY).add(b"refill")
+    at(3, a, b, c)
+    stream_changes(a, c)
+    for _ in range(5):
+        before = b.applied, c.applied
+        for sender, receiver in ((b, c), (c, b)):
+            repair_all(sender)
+            stream_changes(sender, receiver)
+    assert (b.applied, c.applied) == before
+    assert b"survivor" not in b.set(KEY)
+    assert expiry_s(b) == expiry_s(c) == 1000
+
+
+def test_survivors_that_got_a_longer_ttl_in_time_outlast_their_own_during_a_backlog():
+    a, b = sharing(2)
+    a.set(KEY).add(b"survivor")
+    at(1, a, b)
+    b.delete(KEY)
+    b.set(KEY).add(b"refill")
+    b.expire(KEY, 999)
+    at(5, a, b)
+    stream_changes(b, a)
+    assert len(a.expiry_conflicts) == 1
+    b.set(KEY).add(b"more")
+    at(20, a, b)
+    stream_changes(b, a)
+    repair_all(a)
+    assert set(a.set(KEY)) == {b"survivor", b"refill", b"more"}
+
+
+def test_a_step_ends_although_no_noted_key_needs_a_repair():
+    keys = [b"%d" % number for number in range(500)]
+    a, b = sharing(2, keys=())
+    for seconds, db in enumerate((a, b)):
+        at(seconds, a, b)
+        for key in keys:
+            access.increment(db, key, 1)
+            db.expire(key, 1000)
+    at(10, a, b)
+    b[b"caught up"] = b""
+    stream_changes(b, a)
+    at(11, a, b)
+    b[b"caught up"] = b""
+    stream_changes(b, a)
+    assert a.repair_expiry(10) == 0
+    assert len(keys) - 100 <= len(a.expiry_conflicts) < len(keys)
