@@ -18,7 +18,9 @@ def tend(store: Store) -> bool:
     """Do one portion of the background work on expired keys. Returns whether there is more."""
     if store.simulates_time or not (store.reap_due or store.expiry_conflicts) or _is_node(store):
         return False
-    return store.repair_expiry(_PORTION) >= _PORTION or (_is_alone(store) and store.reap_expired(_PORTION) >= _PORTION)
+    if store.repair_expiry(_PORTION) >= _PORTION or store.expiry_conflicts.has_more:
+        return True
+    return _is_alone(store) and store.reap_expired(_PORTION) >= _PORTION
 
 
 def repair_all(store: Store) -> bool:

@@ -176,7 +176,8 @@ cdef struct Lifetimes:
     Dot deletion            # the newest delete
     Dot repair              # the newest update that has given survivors their TTL back
     Dot ended               # the newest explicit write whose lifetime has ended
-    Dot relied              # the newest update that a client has made under the TTL of a repair
+    Dot relied              # a client's update under the TTL of survivors
+    Dot settled             # one after a reset that had left none
     Buffer ends             # each a `LifetimeEnd`, sorted by dot
     UnseenTtls unseen
 

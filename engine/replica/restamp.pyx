@@ -305,6 +305,7 @@ cdef class Restamper:
         self._dot(&record.repair)
         self._dot(&record.ended)
         self._dot(&record.relied)
+        self._dot(&record.settled)
         record.unseen.seen_upto = self.timestamp(0, record.unseen.seen_upto)
         for i in range(record.unseen.context_count):
             self._dot(&record.unseen.context[i])

@@ -20,7 +20,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status
 
 cdef enum:
-    RECORD_DOTS = 9
+    RECORD_DOTS = 10
     LITERAL_DOT = 255
     STATE_APART = 128       # added to the cause of an end
     # Of a record without its ends: a dot takes up to 17 bytes, and a varint 10.
@@ -62,7 +62,7 @@ cdef Lifetimes* head_lifetimes(Head* head) noexcept nogil:
 cdef void _list_record_dots(Lifetimes* record, Dot** dots) noexcept nogil:
     dots[0], dots[1], dots[2], dots[3] = &record.newest.dot, &record.dropped.dot, &record.reset.dot, &record.reset_saw
     dots[4], dots[5], dots[6], dots[7] = &record.restart, &record.deletion, &record.repair, &record.ended
-    dots[8] = &record.relied
+    dots[8], dots[9] = &record.relied, &record.settled
 
 
 cdef inline Dot _read_record_dot(Reader* r) noexcept nogil:
@@ -311,6 +311,7 @@ cdef int join_lifetimes(Head* mine, const Lifetimes* theirs) noexcept nogil:
     record.restart = _newer_dot(record.restart, theirs.restart)
     record.deletion = _newer_dot(record.deletion, theirs.deletion)
     record.relied = _newer_dot(record.relied, theirs.relied)
+    record.settled = _newer_dot(record.settled, theirs.settled)
     record.repair, record.ended = _newer_dot(record.repair, theirs.repair), _newer_dot(record.ended, theirs.ended)
     cdef int status = _join_ends(&record.ends, buffer_slice(&theirs.ends)) if theirs.ends.size else Status.OK
     _drop_ends(record, NULL)

@@ -17,12 +17,13 @@ from everwrite.crdt.ttl.lifetimes cimport (
     ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, OTHER_END, STATE_ONLY, LifetimeEnd,
     explicit_ttl, is_newest_write_a_delete, lifetimes_encode, lifetimes_free, lifetimes_init, newest_reset,
     newest_ttl_write, next_lifetime_end, no_ttl_write, put_lifetime_end, rests_on_open_repair, rests_on_repair,
-    start_lifetimes, ttl_after_resets,
+    start_lifetimes, ttl_after_resets, ttl_of_survivors,
 )
 from everwrite.crdt.ttl.ttl_writes cimport add_reset_context, add_unseen_ttl, add_unseen_ttls
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.elements cimport encode_elements
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.races.override_races cimport has_notice_mark
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of,
@@ -181,16 +182,33 @@ cdef int _record_cleared_ttl(Keyspace keys) noexcept nogil:
     return _put_lifetimes(keys, &record)
 
 
+cdef bint _would_pass_for_survivor(Keyspace keys) noexcept nogil:
+    """Whether a new write of this store would give the loaded key a TTL that a reset has removed."""
+    cdef const Head* head = &keys.head
+    cdef Dot reset = newest_reset(head)
+    if not head.has_lifetimes or reset.timestamp == 0 or reset.origin >> 16 == keys.own_origin >> 16:
+        return False
+    if dot_compare(head.lifetimes.settled, reset) > 0:
+        return False
+    if vector_covers(keys.key_horizon(), reset.origin, reset.timestamp):
+        return False
+    return ttl_of_survivors(head, &keys.nothing).deadline != head_deadline(head)
+
+
 cdef int record_update(Keyspace keys) noexcept nogil:
-    """A client has seen the TTL of a repair. It must stay, even if the survivors that it was made for are removed."""
+    """A client's later writes and removals must not change whether the key has the TTL of survivors."""
     cdef Lifetimes record
     cdef const Head* head = &keys.head
-    if not rests_on_open_repair(head, keys.key_horizon()):
+    if rests_on_open_repair(head, keys.key_horizon()):
+        if dot_compare(head.lifetimes.relied, newest_reset(head)) > 0:
+            return Status.OK
+        lifetimes_init(&record)
+        record.relied = _dot_of_delta(keys)
+    elif _would_pass_for_survivor(keys):
+        lifetimes_init(&record)
+        record.settled = _dot_of_delta(keys)
+    else:
         return _record_cleared_ttl(keys)
-    if dot_compare(head.lifetimes.relied, newest_reset(head)) > 0:
-        return Status.OK
-    lifetimes_init(&record)
-    record.relied = _dot_of_delta(keys)
     return _put_lifetimes(keys, &record)
 
 
@@ -226,7 +244,7 @@ cdef int _put_seen_context(Keyspace keys) noexcept nogil:
     for i in range(keys.head.size):
         row = &keys.head.rows[i]
         if row.origin != keys.own_origin and row.context > vector_get(keys.key_horizon(), row.origin):
-            if count < SEEN_ORIGINS_MAX:
+            if count < SEEN_ORIGINS_MAX and not has_notice_mark(row.seen):     # which this would erase
                 dots[count] = Dot(row.origin, row.context)
                 count += 1
     return put_seen(&keys.delta, dots, count) if count else <int>Status.OK
@@ -252,6 +270,16 @@ cdef Dot newest_lifetime_end(Keyspace keys) noexcept nogil:
     return newest
 
 
+cdef bint _is_horizon_stalled(Keyspace keys) noexcept nogil:
+    """A replica that is away may go on counting. Only the state tells it which part of its total an end has removed."""
+    cdef const Vector* horizon = keys.key_horizon()
+    cdef size_t i
+    for i in range(horizon.size):
+        if <int64_t>(horizon.dots[i].timestamp >> 16) >= keys.clock.now_ms() - <int64_t>LAG_MS:
+            return False
+    return True
+
+
 cdef bint _is_state_needed(Keyspace keys) noexcept nogil:
     """Whether a replica that has extended the TTL may lack some of the loaded key's updates."""
     cdef bint unstable = False
@@ -263,7 +291,7 @@ cdef bint _is_state_needed(Keyspace keys) noexcept nogil:
         # A takeover could void that write, and keep an unordered update that spreads it.
         if not keys.clock.ordering and keys.uncommitted.has(keys.placement, dot, buffer_slice(&keys.key)):
             return False
-    return unstable and _has_other_writers(keys)
+    return (unstable or _is_horizon_stalled(keys)) and _has_other_writers(keys)
 
 
 cdef int _put_ended_head(Keyspace keys, Head* copy, Buffer* into) noexcept nogil:

@@ -26,8 +26,10 @@ cdef class ExpiryConflicts:
     cdef RepairTable due
     cdef RepairTable waiting            # for the backlogs of their `writers`
     cdef RepairTable watched            # extensions that some replica has missed, and that have nothing to restore
+    cdef readonly bint has_more         # the last `repair` has stopped among repairs that found nothing to do
     cdef bint watching                  # there may be such an extension in `watched` or `waiting`
     cdef bint has_lapses                # there may be a `Lapse` in `due` or `waiting`
+    cdef bint has_noted_fields          # there may be `NotedFields` in `waiting`
     cdef dict restored                  # recent LostTtl repairs, by the timestamp of their update
     cdef uint64_t newest_restored
     cdef dict progress                  # by origin: its applied timestamp, and when that last moved (Unix ms)

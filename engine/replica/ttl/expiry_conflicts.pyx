@@ -9,7 +9,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.ttl.expiry_repairs cimport LostTtl, Repair, checked, copied, is_own, last_own_update
 from everwrite.replica.ttl.extensions cimport Extension
-from everwrite.replica.ttl.field_conflicts cimport may_end_fields, queue_field_leftovers
+from everwrite.replica.ttl.field_conflicts cimport NotedFields, find_noted_fields, follow_fields
 from everwrite.replica.ttl.lapses cimport Lapse, find_lapse
 from everwrite.replica.ttl.lifetime_conflicts cimport is_recorded, merge_recorded
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber, renumbering_repair
@@ -63,9 +63,8 @@ cdef class ExpiryConflicts:
                 return status or merge_change(self.keys, &change)
         if is_own(self.keys, change.dot.origin):
             return merge_change(self.keys, &change)
-        if self.keys.head.collection_count and may_end_fields(self.keys, &change):
-            if (status := queue_field_leftovers(self, &change)) < 0:
-                return status
+        if self.keys.head.collection_count and (status := follow_fields(self, self.keys, &change)) < 0:
+            return status
         return merge_recorded(self, &change) if is_recorded(self, &change) else merge_unrecorded(self, &change)
 
     cdef int fail(self, object error) noexcept:
@@ -143,14 +142,18 @@ cdef class ExpiryConflicts:
         checked(self.keys, self.keys.begin(bytes_slice((<Repair>repair).key)))
         (<Repair>repair).is_unfinished = False
         cdef Lapse lapse = find_lapse(self) if type(repair) is SurvivorsTtl else None
+        cdef NotedFields noted = find_noted_fields(self) if type(repair) is SurvivorsTtl else None
         try:
             # Without a head the key's partition has moved away.
             if self.keys.head.size or self.keys.head.collection_count:
                 made = (<Repair>repair).run(self.keys)
         except TooLargeError:
             pass    # it can never be logged, and must not block the queue
+        # The notes stay valid, because no client has made this update.
+        if made and noted is not None:
+            noted.updated = last_own_update(self.keys)
         if made and lapse is not None:
-            lapse.before.updated = last_own_update(self.keys)   # no client has made this update
+            lapse.before.updated = last_own_update(self.keys)
             lapse.decide(self.keys)
         if made and type(repair) is LostTtl:
             self.newest_restored = self.keys.head.expiry_dot.timestamp
@@ -175,6 +178,7 @@ cdef class ExpiryConflicts:
     cdef int repair(self, bint wait, int limit) except -1:
         cdef int step, made = 0
         cdef int64_t visits = <int64_t>VISITS_PER_UPDATE * limit if wait else INT64_MAX
+        self.has_more = False
         if self.due is None or not (self.watching or len(self)):
             return 0
         with nogil:
@@ -183,9 +187,11 @@ cdef class ExpiryConflicts:
             for table in (self.due, self.waiting):
                 while made < limit and visits and (step := self._run_first(table, wait, limit)) >= 0:
                     made, visits = made + step, visits - 1
+            self.has_more = visits == 0
             self._unwatch_stable(limit)
             if len(self.waiting) == 0:
                 self.progress.clear()
+                self.has_noted_fields = False
             self.has_lapses &= len(self) != 0
         finally:
             self.keys.unlock()
@@ -203,14 +209,12 @@ cdef class ExpiryConflicts:
         if repair.is_unfinished:
             return max(made, limit)
         table.put(key, repairs[1:])
-        if type(repair) is Lapse or type(repair) is Extension:
-            made += self._settle_ttl(key)
         if type(repair) is Extension:
             repair.writers = {}
             (<Extension>repair).content.clear()
             (<Extension>repair).restarts.clear()
             self.keep_extension(repair)
-        return made
+        return made + self._settle_ttl(key) if type(repair) in (Lapse, Extension) else made
 
     cdef int _settle_ttl(self, bytes key) except -1:
         """The backlog and the repair may have changed which writes survive."""

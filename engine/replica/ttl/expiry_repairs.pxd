@@ -13,6 +13,7 @@ from everwrite.util.coding cimport Slice
 
 cdef enum:
     CHANGE_BYTES = 1 << 20       # a larger repair is split into several changes
+    LATE_MS = 2000               # an older change is part of a backlog
 
 
 cdef class Repair:
@@ -63,6 +64,11 @@ cdef inline bint is_own(Keyspace keys, uint64_t origin) noexcept nogil:
 
 cdef inline bint is_new_update(Keyspace keys, Dot dot) noexcept nogil:
     return keys.key_context(dot.origin) < dot.timestamp
+
+
+cdef inline bint is_late(Keyspace keys, const Change* change) noexcept nogil:
+    """A state has timestamp 0, and so always is."""
+    return <int64_t>(change.dot.timestamp >> 16) < keys.clock.now_ms() - <int64_t>LATE_MS
 
 
 cdef inline int checked(Keyspace keys, int status) except -1:

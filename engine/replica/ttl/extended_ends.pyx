@@ -152,6 +152,8 @@ cdef int _merge_keeping_extended(
             add_unseen_ttls(&repair.rivals, &keys.head.lifetimes.unseen, end.ttl)
         if is_state and dot_compare(end.ttl, repair.ttl) <= 0:
             _add_unseen_elements(keys, repair, end.state(keys, change), entries)
+        if dot_compare(end.ttl, repair.ended) > 0:
+            repair.ended = end.ttl
         repair.writers[end.dot.origin] = keys.clock.now_ms()
     for end in ends:
         _note_restart(repair, end.dot, end.cause, first.begun)
@@ -255,8 +257,9 @@ cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, const Standi
     # The TTL is that of a later lifetime, or of another value.
     if dot_compare(first.ended, end.ttl) >= 0 or dot_compare(first.begun, end.ttl) > 0:
         return None
-    if dot_compare(first.refill_saw, end.ttl) < 0 < dot_compare(first.reset, end.ttl):
-        return None
+    if dot_compare(first.refill_saw, end.ttl) < 0:
+        if dot_compare(first.reset, end.ttl) > 0 or dot_compare(first.reset, first.extension.dot) == 0:
+            return None
     repair = begin_extension(keys)
     repair.is_recorded, repair.begun = True, first.begun
     repair.ttl, repair.deadline, repair.register = first.extension.dot, first.extension.deadline, first.value

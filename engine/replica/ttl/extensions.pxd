@@ -28,7 +28,9 @@ cdef class Extension(Repair):
     cdef bint is_recorded        # it was found in a lifetime record
     cdef Dot expiry              # if not: `deadline` is set again while this is the newest write of the TTL
     cdef Dot begun               # if so: ends of older TTLs are those of an earlier lifetime
-    cdef UnseenTtls rivals       # and the writes that had led to the ended TTLs, which the record drops
+    # The record drops these two: the newest ended TTL once it is stable, and the writes that had led to it at once.
+    cdef Dot ended
+    cdef UnseenTtls rivals
     # By origin, the timestamp of its first end since the last run. What it writes from then on was not extended.
     cdef dict restarts
 

@@ -13,7 +13,9 @@ from everwrite.crdt.state cimport (
     rows_insert, rows_sum, show, wide_t,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
-from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, explicit_ttl, has_passed, is_unseen_ttl, next_lifetime_end
+from everwrite.crdt.ttl.lifetimes cimport (
+    LifetimeEnd, explicit_ttl, has_passed, is_unseen_ttl, next_lifetime_end, rests_on_repair,
+)
 from everwrite.crdt.ttl.ttl_writes cimport add_unseen_ttl, add_unseen_ttls, deciding_write, has_unseen_ttl
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
@@ -78,8 +80,10 @@ cdef class Extension(Repair):
         return 0
 
     cdef int forget(self, Keyspace keys, const Part* part, bint only_ended) except -1:
-        if part.flags & ELEMENT_TOTAL or (TRAITS[part.kind].joined and (part.flags or not part.dot_count)):
-            return 0    # only a removal supersedes such an element
+        if part.flags & ELEMENT_TOTAL:
+            return 0
+        if TRAITS[part.kind].joined and (not part.dot_count or (part.flags and not self.is_recorded)):
+            return 0    # a new write does not supersede the others of such an element
         if only_ended and not _names_missing_write(keys, part):
             return 0
         self._forget_writes(keys, part)
@@ -119,8 +123,7 @@ cdef class Extension(Repair):
             return 0
         if self.is_recorded and keys.head.has_lifetimes:
             last = self._deciding_ttl(&keys.head)
-            has_expired &= has_passed(last, now_ms)
-            deadline = self.deadline if has_passed(last, now_ms) else last.deadline
+            deadline, has_expired = last.deadline, has_passed(last, now_ms)
         # Garbage collection may have dropped the writer's TTL reset meanwhile.
         elif deadline == 0 and (
             dot_compare(keys.head.expiry_dot, self.expiry) <= 0
@@ -132,7 +135,7 @@ cdef class Extension(Repair):
         if self.is_replaced(keys) or shown not in (0, self.kind):
             return 0
         if keys.expired:
-            made = _set_deadline(keys, deadline)
+            made = _set_deadline(keys, deadline, False)
             checked(keys, keys.begin(bytes_slice(self.key)))
         if self.kind == KIND_STRING:
             made += self._restore_string(keys, deadline)
@@ -141,22 +144,26 @@ cdef class Extension(Repair):
         elif self.kind != KIND_MULTI or not shown:
             made += self._restore_elements(keys)
         if checked(keys, keys.begin(bytes_slice(self.key))):
-            made += _set_deadline(keys, deadline)
+            # Without restored writes, a repair that gives the same TTL may be taken back.
+            made += _set_deadline(keys, deadline, made == 0 and rests_on_repair(&keys.head))
         return made
 
     cdef bint _is_overruled(self, const Head* head) noexcept:
         """Whether the record shows that another TTL has decided: a newer one has ended, or a condition has failed."""
         cdef UnseenTtls writes = self.rivals
         cdef LifetimeEnd end
-        if not head.has_lifetimes:
+        cdef Dot ended = self.ended
+        cdef Reader ends
+        if not (self.is_recorded or head.has_lifetimes):
             return False
         if not is_unseen_ttl(head, self.ttl):
             return True
-        cdef Dot ended = head.lifetimes.ended
-        cdef Reader ends = reader_of(buffer_slice(&head.lifetimes.ends))
-        while next_lifetime_end(&ends, &end):
-            ended = end.ttl if dot_compare(end.ttl, ended) > 0 else ended
-        add_unseen_ttls(&writes, &head.lifetimes.unseen, ended if dot_compare(ended, self.ttl) > 0 else self.ttl)
+        if head.has_lifetimes:
+            ended = head.lifetimes.ended if dot_compare(head.lifetimes.ended, ended) > 0 else ended
+            ends = reader_of(buffer_slice(&head.lifetimes.ends))
+            while next_lifetime_end(&ends, &end):
+                ended = end.ttl if dot_compare(end.ttl, ended) > 0 else ended
+            add_unseen_ttls(&writes, &head.lifetimes.unseen, ended if dot_compare(ended, self.ttl) > 0 else self.ttl)
         if not has_unseen_ttl(&writes, self.ttl):
             add_unseen_ttl(&writes, TtlWrite(self.ttl, self.deadline, 0))
         if not has_unseen_ttl(&writes, ended):
@@ -275,9 +282,9 @@ cdef bint _has_written_root(Keyspace keys) except -1:
     return False
 
 
-cdef int _set_deadline(Keyspace keys, int64_t deadline) except -1:
+cdef int _set_deadline(Keyspace keys, int64_t deadline, bint always) except -1:
     """Give the loaded key this expiry time (0: none); the number of changes that took."""
-    if head_deadline(&keys.head) == deadline:
+    if head_deadline(&keys.head) == deadline and not always:
         return 0
     checked(keys, delta_begin(keys))
     checked(keys, put_expiry(&keys.delta, deadline))

@@ -19,6 +19,8 @@ from everwrite.util.coding cimport Slice
 
 cdef class Lapse(Leftovers):
     cdef Standing before    # the first of the merges
+    cdef Standing latest    # after the last one
+    cdef int stable         # how many of its updates were stable then
     cdef bint is_over       # by the record as of the last one
 
     cdef int decide(self, Keyspace keys) except -1
@@ -34,4 +36,5 @@ cdef int follow_lapse(
 ) except -1
 # After the merge of an end, unless a `Lapse` does so: pass `state` on to a third store that has extended the TTL.
 cdef int show_removals(ExpiryConflicts conflicts, Dot previous, Slice state) except -1
-cdef Lapse find_lapse(ExpiryConflicts conflicts)        # None if it has none, or a client has updated the key since
+# None if it has none, or if its decision is final: a client has updated the key, or the record may have been collected.
+cdef Lapse find_lapse(ExpiryConflicts conflicts)

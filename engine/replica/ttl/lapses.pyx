@@ -34,6 +34,7 @@ cdef class Lapse(Leftovers):
     cdef int decide(self, Keyspace keys) except -1:
         cdef Standing now = standing_of(keys)
         cdef bint has_ended = _has_ended(keys, &self.before, &now)
+        self.latest, self.stable = now, _count_stable(keys, &now)
         self.is_over = _is_over(keys, &self.before, &now)
         self.ttl = now.ended if has_ended else _lifetime_ttl(keys, self.before.ttl, now.removal).dot
         if has_ended:
@@ -77,10 +78,19 @@ cdef Lapse find_lapse(ExpiryConflicts conflicts):
     if not conflicts.has_lapses:
         return None
     key = copied(conflicts.keys.loaded_key())
-    for repair in conflicts.waiting.get(key) + conflicts.due.get(key):
-        if type(repair) is Lapse and (<Lapse>repair).before.updated == last_own_update(conflicts.keys):
-            return repair
+    cdef Lapse lapse
+    for lapse in [each for each in conflicts.waiting.get(key) + conflicts.due.get(key) if type(each) is Lapse]:
+        if lapse.before.updated == last_own_update(conflicts.keys):
+            if lapse.stable == _count_stable(conflicts.keys, &lapse.latest):
+                return lapse
     return None
+
+
+cdef int _count_stable(Keyspace keys, const Standing* now) noexcept nogil:
+    return (
+        <int>_is_collectable(keys, now.reset) + <int>_is_collectable(keys, now.removal)
+        + <int>_is_collectable(keys, now.ended) + <int>_is_collectable(keys, now.written)
+    )
 
 
 cdef int follow_lapse(

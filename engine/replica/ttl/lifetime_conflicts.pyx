@@ -1,6 +1,6 @@
 """Finding conflicts in lifetime records; see lifetime_conflicts.pxd."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, PART_CLEAR, PART_DEADLINE_OVER, PART_EXPIRY, PART_LIFETIMES, PART_REGISTER, PART_REPLACEMENT,
@@ -8,7 +8,9 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.state cimport SPACE_USER, TTL_EVICTED, Head, Lifetimes, TtlWrite, head_clear, head_write_dot
+from everwrite.crdt.state cimport (
+    SPACE_USER, TTL_EVICTED, Head, Lifetimes, TtlWrite, head_clear, head_context, head_expired, head_write_dot,
+)
 from everwrite.crdt.ttl.lifetimes cimport (
     LifetimeEnd, explicit_ttl, head_lifetimes, lifetimes_decode, newest_reset, newest_ttl_write, next_lifetime_end,
 )
@@ -18,7 +20,7 @@ from everwrite.keys.merge cimport merge_change
 from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state, records_lifetimes
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
-    checked, copied, has_unstable_updates, is_new_update, is_own, last_own_update, load_their_head,
+    checked, copied, has_unstable_updates, is_late, is_new_update, is_own, last_own_update, load_their_head,
 )
 from everwrite.replica.ttl.extended_ends cimport merge_extended_ends
 from everwrite.replica.ttl.lapses cimport Lapse, find_lapse, follow_lapse, may_lapse, overturns_expiry, show_removals
@@ -28,9 +30,6 @@ from everwrite.replica.ttl.unrecorded_conflicts cimport shows_unrecorded_end
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, reader_of
 from everwrite.util.status cimport Status
-
-cdef enum:
-    LATE_MS = 2000      # an older change is part of a backlog
 
 
 cdef struct BeforeMerge:
@@ -72,6 +71,10 @@ cdef bint _is_recorded_state(Keyspace keys, const Change* change, bint finalized
         return True
     if has_record and _brings_new_end(keys, change):
         return True
+    # A state that includes this store's TTL does not tell an end from a change of the key's type.
+    if finalized and head_context(&keys.theirs, keys.head.expiry_dot.origin) >= keys.head.expiry_dot.timestamp:
+        if not head_expired(&keys.head, keys.clock.now_ms()):
+            return True
     # A lifetime that ended before the finalization can arrive after it.
     return (finalized or has_record) and not shows_unrecorded_end(keys, change)
 
@@ -165,13 +168,10 @@ cdef inline bint _needs_ttl_repair(Keyspace keys, const BeforeMerge* before) noe
 
 
 cdef bint _starts_lapse(Keyspace keys, const Change* change, const BeforeMerge* before) noexcept nogil:
-    """Whether the key's standing before this merge must be kept. A state has timestamp 0, and so is late."""
-    if not may_lapse(keys, &before.own):
-        return False
-    if <int64_t>(change.dot.timestamp >> 16) < keys.clock.now_ms() - <int64_t>LATE_MS:
-        if _has_changed_ttls(keys, before):
-            return True
-    return overturns_expiry(keys, &before.own)
+    """Whether the key's standing before this merge must be kept."""
+    return may_lapse(keys, &before.own) and (
+        (is_late(keys, change) and _has_changed_ttls(keys, before)) or overturns_expiry(keys, &before.own)
+    )
 
 
 cdef uint64_t _writer_of(Keyspace keys, const Change* change) noexcept nogil:

@@ -1,7 +1,7 @@
 """The TTL of survivors; see survivor_ttls.pxd."""
 
 cimport cython
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.change cimport put_expiry
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
@@ -22,6 +22,9 @@ from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, is_own, shows
 from everwrite.util.arguments cimport bytes_slice
 
 from everwrite.replica.ttl.expiry_repairs import entries_of
+
+cdef enum:
+    RESETTER_READS_MAX = 10_000     # elements, in search of other stores' writes
 
 
 cdef struct Deadlines:
@@ -92,40 +95,58 @@ cdef bint lags_repair(Keyspace keys) noexcept nogil:
 
 
 cdef int64_t _wanted_deadline(Keyspace keys, const Deadlines* choices) except? -1:
-    cdef uint64_t resetter = newest_reset(&keys.head).origin >> 16
-    cdef uint64_t restarter = keys.head.lifetimes.restart.origin >> 16 if keys.head.has_lifetimes else 0
+    cdef const Head* head = &keys.head
+    cdef Dot reset = newest_reset(head)
+    cdef uint64_t restarter = head.lifetimes.restart.origin >> 16 if head.has_lifetimes else 0
+    cdef Dot settled = Dot(0, UINT64_MAX)
     cdef int64_t deadline = choices.of_resetter
     if choices.of_resetter == choices.of_restarter == choices.of_survivors:
         return deadline
-    for origin in _live_origins(keys):
-        if origin >> 16 not in (resetter, restarter):
-            return choices.of_survivors
-        if origin >> 16 != resetter:
+    if is_own(keys, reset.origin) and _element_count(head) > RESETTER_READS_MAX:
+        # The stores that may own survivors look for them.
+        if head_deadline(head) in (choices.of_resetter, choices.of_restarter) or not is_repaired(head):
+            return head_deadline(head)
+        return choices.of_survivors
+    if head.has_lifetimes and dot_compare(head.lifetimes.settled, reset) > 0:
+        settled = head.lifetimes.settled
+    for origin, timestamp in _live_writes(keys):
+        if origin >> 16 not in (reset.origin >> 16, settled.origin >> 16) and timestamp < settled.timestamp:
+            if origin >> 16 != restarter:
+                return choices.of_survivors
             deadline = choices.of_restarter
     return deadline
 
 
-cdef list _counting_origins(const Row* rows, size_t size):
+cdef uint64_t _element_count(const Head* head) noexcept nogil:
+    cdef uint64_t count = 0
+    cdef int i
+    for i in range(head.collection_count):
+        count += head.collections[i].count
+    return count
+
+
+cdef list _live_increments(const Row* rows, size_t size):
+    """A total does not tell when it began, so it counts as made just after its floor."""
     cdef size_t i
-    return [rows[i].origin for i in range(size) if row_live(&rows[i])]
+    return [(rows[i].origin, rows[i].floor + 1) for i in range(size) if row_live(&rows[i])]
 
 
-def _live_origins(Keyspace keys):
-    """Yield the origin of each write and increment that the loaded key shows."""
+def _live_writes(Keyspace keys):
+    """Yield the origin and timestamp of each write and total that the loaded key shows."""
     cdef const Head* head = &keys.head
     cdef const Element* element = &keys.their_element
     cdef size_t i
     cdef int number
-    yield from _counting_origins(head.rows, head.size)
+    yield from _live_increments(head.rows, head.size)
     if head.has_register and not head.tombstone:
-        yield head.dot.origin
+        yield head.dot.origin, head.dot.timestamp
         if head_kind(head) == KIND_STRING:
             return      # it hides surviving elements
     for number in range(head.collection_count):
         for _, stored in entries_of(keys, head.collections[number].kind) if head.collections[number].count else ():
             checked(keys, element_decode(&keys.their_element, bytes_slice(stored)))
-            yield from [element.dots[i].dot.origin for i in range(element.size)]
-            yield from _counting_origins(element.rows, element.row_count)
+            yield from [(element.dots[i].dot.origin, element.dots[i].dot.timestamp) for i in range(element.size)]
+            yield from _live_increments(element.rows, element.row_count)
 
 
 cdef int _report_overwritten_ttl(Keyspace keys, bytes key, Dot held) except -1:

@@ -74,7 +74,9 @@ class BacklogWaits:
         if not wait.target and any(newest[o] - lack.position > BACKLOG_MS << 16 for o, lack in arriving.items()):
             wait.target = newest
         awaited = [lack for origin, lack in arriving.items() if lack.position < wait.target.get(origin, 0)]
-        only_peer_lags = bool(awaited) and all(lack.is_peer for lack in awaited)
+        # Only the comparison brings what this node lacks of a stalled log, so such a peer is never left out.
+        needed = any(not lack.is_peer for origin, (lack, _) in wait.lacks.items() if origin not in arriving)
+        only_peer_lags = bool(awaited) and all(lack.is_peer for lack in awaited) and not needed
         wait.lagging_since = min(wait.lagging_since, now) if only_peer_lags else math.inf
         self.postponed += bool(awaited)
         return bool(awaited)

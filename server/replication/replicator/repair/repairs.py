@@ -116,6 +116,8 @@ class Repairs:
             if name.rpartition("/")[0] == region:
                 self.queue.cancel(name)
                 self.cut_short.add(region)
+                if self._waits is not None:
+                    self._waits.job_finished(name)
 
     def _compared(self, name: str, partitions: Collection[int], result: Reconciled) -> None:
         if self._waits is not None:

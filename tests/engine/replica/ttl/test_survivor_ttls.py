@@ -128,3 +128,57 @@ def test_a_step_ends_although_no_noted_key_needs_a_repair():
     stream_changes(b, a)
     assert a.repair_expiry(10) == 0
     assert len(keys) - 100 <= len(a.expiry_conflicts) < len(keys)
+    assert a.expiry_conflicts.has_more
+
+
+@every_way
+@pytest.mark.parametrize("update", ["set", "counter"])
+def test_a_write_that_has_seen_the_refill_is_no_survivor(deliver, update):
+    a, b = sharing(2, keys=())
+    write = {"set": lambda db: db.set(KEY).add(b"%d" % db.store_id), "counter": lambda db: access.increment(db, KEY, 1)}
+    write[update](a)
+    exchange(a, b)
+    at(1, a, b)
+    b.expire(KEY, 100)
+    at(2, a, b)
+    a.delete(KEY)
+    write[update](a)
+    at(10, a, b)
+    stream_changes(a, b)
+    write[update](b)
+    deliver(b, a)
+    exchange(a, b)
+    assert expiry_s(a) == expiry_s(b) is None
+
+
+def stable_at(receiver, sender):
+    """The sender's updates become stable at the receiver, whose repairs still wait."""
+    sender.report()
+    stream_changes(sender, receiver)
+    receiver.raise_horizon(sender.applied)
+
+
+def test_expired_updates_are_removed_although_the_end_becomes_stable_first():
+    a, b = sharing(2)
+    a.set(KEY).add(b"expired")
+    at(20, a, b)
+    b.set(KEY).add(b"new")
+    stable_at(a, b)
+    b.set(KEY).add(b"newer")
+    stream_changes(b, a)
+    repair_all(a)
+    assert set(a.set(KEY)) == {b"new", b"newer"}
+
+
+def test_an_overruled_extension_restores_nothing_although_the_end_becomes_stable_first():
+    a, b = sharing(2)
+    a.expire(KEY, 1000)
+    at(1, a, b)
+    b.expire(KEY, 5)
+    at(20, a, b)
+    b.set(KEY).add(b"new")
+    stable_at(a, b)
+    b.set(KEY).add(b"newer")
+    stream_changes(b, a)
+    repair_all(a)
+    assert set(a.set(KEY)) == {b"new", b"newer"}
