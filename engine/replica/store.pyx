@@ -509,6 +509,7 @@ cdef class Store:
 
         Returns the number of updates made, less than `limit` when done. With `wait`, a repair is put off while the
         other replica's backlog is still arriving. A large repair takes several calls, which count as `limit` updates.
+        With `wait`, a call also ends after many keys that need no update, and sets `expiry_conflicts.has_more`.
         """
         made = 0 if self.errors.closed else self.receiver.settler.expiry_conflicts.repair(wait, limit)
         return self.committer.checked_commit(made) if made else 0
