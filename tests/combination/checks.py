@@ -173,10 +173,14 @@ def restart(run, rng):
     cluster.start(cluster.nodes)
     checkpoint(run)
     if cluster.get(cluster.first_up(), "/v1/cluster")["upgrade"]["cluster_version"] != "0.5":
-        titles = [event["title"] for event in cluster.get(cluster.first_up(), "/v1/cluster/history")["events"]]
+        # A node copies the others' events once it has reconnected to them.
         for node in cluster.nodes:
-            if titles.count(f"{node.region}/{node.name} started") < 2:
-                run.report("the history survives a restart", node.name, str(titles[-20:]))
+            until(partial(_has_both_starts, cluster, node), f"the history has both starts of {node.name}")
+
+
+def _has_both_starts(cluster, node):
+    events = cluster.get(cluster.first_up(), "/v1/cluster/history")["events"]
+    return [event["title"] for event in events].count(f"{node.region}/{node.name} started") >= 2
 
 
 def final_backup(run, rng):

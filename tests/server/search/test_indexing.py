@@ -156,12 +156,14 @@ def test_a_dropped_index_is_freed_in_steps_after_its_last_query(searcher):
     searcher.create("SCHEMA g TAG SORTABLE")
     fill(searcher, 5000)
     assert searcher.keys("@g:{tag0|tag4999}") == ["k0000", "k4999"]
-    dropped = searcher.indexes.find(0, b"i").indexer.index
+    entry = searcher.indexes.find(0, b"i")
+    dropped = entry.indexer.index
     snapshot, _ = dropped.open_snapshot()
     searcher.indexes.follow({})
     searcher.now += indexes.REUSE_SECONDS
     searcher.indexes.review()
     searcher.settle()
+    assert entry.error.startswith("LOADING "), "a waiting query is retried, as its database may only have moved"
     assert len(dropped.keys) == len(dropped.ids) == 5000
     dropped.close_snapshot(snapshot)
     assert searcher.indexes.update(searcher.now)

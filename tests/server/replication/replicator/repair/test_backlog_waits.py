@@ -121,6 +121,21 @@ def test_a_backlog_of_release_0_5_is_seen_in_its_acknowledgements(monkeypatch: p
     assert STRAY_KEY in writer.db
 
 
+def test_a_lagging_region_is_not_left_out_if_it_has_a_log_that_has_stalled_here(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bank = slow_bank(1, 1)
+    writer, reader = bank.all
+    lost = {reader.db.origin + (1 << 40): 1 << 16}  # of a store that nobody follows
+    monkeypatch.setattr(
+        reconciliations, "Reconciling", lambda *fields: Reconciling(*fields[:6], {**fields[6], **lost}, *fields[7:])
+    )
+    begin_backlog(bank, writer, reader, 20)
+    add_states(reader, 1, 10)
+    assert catch_up(bank, writer)["regions_left_out"] == []
+    assert STRAY_KEY in writer.db
+
+
 def lose_writer(bank: Bank, keys: int) -> None:
     """Region a fails for good, with writes that have reached b but not c."""
     bank.set_delay("a", "c", None)
