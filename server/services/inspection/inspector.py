@@ -225,10 +225,16 @@ class Inspector:
 
     def connected(self) -> list[str]:
         """The nodes that `ask` can reach."""
+        replicator = self._node.replicator
         return [
             f"{peer.region}/{peer.node}"
-            for peer in self._node.replicator.peers
-            if any(link is not None and link.session.hello is not None for link in (peer.receiver, peer.sender))
+            for peer in replicator.peers
+            if any(
+                link is not None
+                and link.session.hello is not None
+                and not replicator.forwards.is_retiring(link.session.connection)
+                for link in (peer.receiver, peer.sender)
+            )
         ]
 
     async def ask(self, node: str, topic: str, kind: type[T]) -> T | None:
