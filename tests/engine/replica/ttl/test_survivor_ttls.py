@@ -37,6 +37,17 @@ def test_the_deleting_store_shows_the_ttl_of_survivors_without_their_stores_repa
 
 
 @every_way
+def test_the_deleting_store_leaves_the_search_in_a_large_key_to_the_others(deliver):
+    a, b = with_survivor(2)
+    b.set(KEY).add(*(b"%d" % number for number in range(10_000)))
+    deliver(a, b)
+    repair_all(b)
+    assert expiry_s(b) is None
+    exchange(a, b)
+    assert expiry_s(a) == expiry_s(b) == 1000
+
+
+@every_way
 def test_a_ttl_is_taken_back_if_the_backlog_removes_the_survivors(deliver):
     a, b = with_survivor(2)
     a.set(KEY).remove(b"survivor")
