@@ -71,7 +71,10 @@ cdef bint _find_deadlines(Keyspace keys, Deadlines* into) noexcept nogil:
     # Survivors that have expired are removed instead (lapses.pxd).
     into.of_restarter = into.of_survivors = into.of_resetter if has_expired else kept.deadline
     if dot_compare(restart, kept.dot) > 0:
-        into.of_restarter = into.of_resetter if dot_compare(explicit_ttl(head).dot, restart) > 0 else 0
+        # The first write after a delete is no reset, so it removes no TTL that has followed the delete.
+        into.of_restarter = into.of_resetter
+        if dot_compare(restart, reset) <= 0 and dot_compare(explicit_ttl(head).dot, restart) <= 0:
+            into.of_restarter = 0
         if has_expired and dot_compare(restart, head.lifetimes.reset_saw) > 0:
             into.of_survivors = into.of_restarter
     if head.has_lifetimes and dot_compare(head.lifetimes.relied, reset) > 0:

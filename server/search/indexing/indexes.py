@@ -44,7 +44,7 @@ REUSE_SECONDS: Final = 30.0
 SMALL_BACKLOG: Final = 256
 # All indexes are checked for expired documents once in so many seconds for each hundred of them.
 SWEEP_SECONDS: Final = 0.01
-# Clients retry it: the index of a database that has moved is built again, and a dropped one is then reported as unknown.
+# Clients retry it. The index of a database that has moved is built again, and a dropped one is then unknown.
 DROPPED: Final = "LOADING the index was dropped or moved during the query"
 
 

@@ -148,6 +148,8 @@ THREE_REGIONS = [
         "sadd k x; 0:B(del k / sadd k b / pexpire k 15000) 2:A(pexpire k 1000000) 4:B(sadd k new)",
         b"*1\r\n$3\r\nnew\r\n:-1",
     ),
+    # The first write after a delete does not remove the TTL that another region has set since.
+    ("counter", "incr k; 0:A(del k) 1:B(del k / set k 20 / pexpire k 1000000) 2:A(incr k)", b"21\r\n:948900"),
     # The NX fails although a repair of the TTL has overtaken it.
     (
         "set",
