@@ -23,9 +23,9 @@ from everwrite.server.replication.protocol import effects
 from everwrite.server.replication.protocol.wire import messages, request_kinds
 from everwrite.server.replication.protocol.wire import request_flags
 from everwrite.server.replication.protocol.effects import Close, ForwardLost, Log
-from everwrite.server.replication.protocol.wire.messages import Goodbye
+from everwrite.server.replication.protocol.wire.messages import Forward, Goodbye
 from everwrite.server.replication.protocol.peer import called
-from everwrite.server.replication.protocol.wire.request_kinds import ACROSS, KINDS, answers
+from everwrite.server.replication.protocol.wire.request_kinds import ACROSS, KINDS, RETIRE, answers
 
 __all__ = ["Forwards"]
 
@@ -34,8 +34,8 @@ PIECE_BYTES = 256 << 10
 # The series of forwarded commands, which keep their order. Every other request has a series of its own below this one,
 # and an answer's is the number of its request.
 cdef object REQUESTS = -1
-# The refusal that tells a peer to stop using a link. Releases before 0.6 only try another node.
-cdef str RETIRING = "the connection is about to close"
+# Of the request that retires a link. Batches of commands count up from 0, and calls from the next number.
+cdef object RETIRE_NUMBER = (1 << 62) - 1
 cdef double RETIRE_SECONDS_MAX = 5.0
 
 cdef Py_ssize_t _piece_bytes = PIECE_BYTES
@@ -121,7 +121,14 @@ cdef class Forwards:
 
     def retire(self, double now, connection):
         """Stop using a link to another region. Returns whether to close it now; else call this again later."""
-        if now >= self._retiring.setdefault(connection, now) + RETIRE_SECONDS_MAX:
+        cdef Session session
+        if connection not in self._retiring:
+            # The peer's last request arrives before its answer to this one.
+            self._retiring[connection], session = now, self._links[connection].session
+            self._under_way.setdefault(connection, set()).add(RETIRE_NUMBER)
+            notice = Forward(RETIRE_NUMBER, RETIRE, 0, 2, int(RETIRE_SECONDS_MAX * 1000), 0, b"")
+            self._emit(SendFrame(connection, session.encode(notice), True, REQUESTS))
+        if now >= self._retiring[connection] + RETIRE_SECONDS_MAX:
             return True
         return not self._under_way.get(connection) and now >= self._served_until.get(connection, now)
 
@@ -134,7 +141,7 @@ cdef class Forwards:
         self._sessions.clear()
         self._retiring.pop(connection, None)
         self._served_until.pop(connection, None)
-        for number in sorted(self._under_way.pop(connection, ())):
+        for number in sorted(self._under_way.pop(connection, set()) - {RETIRE_NUMBER}):
             self.lost += 1
             self._emit(ForwardLost(number, sent=True))
         for at in [at for at in self._blocked if at[0] == connection]:
@@ -146,6 +153,10 @@ cdef class Forwards:
         """Take another node's `Forward`. Raises `PeerError`."""
         cdef int64_t left_ms, late_us
         kind = forward.kind
+        if kind == RETIRE:
+            self._retiring.setdefault(session.connection, now)
+            self._decline(session, forward, "")
+            return
         if kind != COMMANDS and kind not in KINDS:
             self._decline(session, forward, f"this node's release doesn't know requests of kind {kind}: upgrade it")
             return
@@ -155,7 +166,7 @@ cdef class Forwards:
             until = now + forward.timeout_ms / 1000.0
             self._served_until[session.connection] = max(until, self._served_until.get(session.connection, until))
             if session.connection in self._retiring:
-                self._decline(session, forward, RETIRING)
+                self._decline(session, forward, "the connection is about to close")
                 return
         if sent_us := forward.sent_us:
             late_us = max(0, session.clock.age_us(now) - sent_us)
@@ -181,9 +192,8 @@ cdef class Forwards:
             )
         if not message.more:
             waiting.remove(message.number)
-        if message.refused == RETIRING:
-            self._retiring.setdefault(session.connection, session.heard_at)
-        self._emit(ForwardAnswered(session.connection, message))
+        if message.number != RETIRE_NUMBER:
+            self._emit(ForwardAnswered(session.connection, message))
 
     def refuse(self, connection, reason):
         """End a connection whose node has answered with what is no answer; the effects."""

@@ -39,6 +39,7 @@ __all__ = [
     "PROVE",
     "REGION",
     "REPLIES",
+    "RETIRE",
     "RIGHTS",
     "SERIAL",
     "SESSION",
@@ -78,6 +79,8 @@ REPLIES: Final = 28
 ELSEWHERE: Final = 29
 DATABASE_SCOPE: Final = 30
 LOST_WRITES: Final = 31
+# The link takes no more requests. It is answered by the link itself, and no `Hello` lists it.
+RETIRE: Final = 32
 # Their requests or replies may have key states.
 WITH_STATES: Final = frozenset((SESSION, REGION, HOLD, SERIAL, ACCEPTOR, FETCH, HOME, HOME_PIPELINE))
 

@@ -224,6 +224,17 @@ def test_a_gateway_that_gives_back_a_link_loses_no_request(direction: str) -> No
     assert len(asking.forwards) == 100, "the others were refused or not sent"
 
 
+def test_the_peer_stops_using_an_idle_link_before_it_is_closed() -> None:
+    """Otherwise a request that crosses the goodbye would have an unknown outcome."""
+    network, author, first, second = stand_in()
+    first.boot()
+    warned = False
+    while second in followers(network, author, "eu"):
+        warned = str(second.identity) not in author.replicator.forwards.reachable()["eu"]
+        network.run(0.01)
+    assert warned
+
+
 def test_an_unanswered_request_does_not_keep_a_link_that_is_given_back() -> None:
     network, author, first, second = stand_in()
     ask(second, author, 1)
