@@ -103,7 +103,8 @@ cdef int _set_by_delta(
             status = put_large_register(keys, value)
     if status == Status.OK:
         status = put_resets(keys)
-    if status == Status.OK and deadline_ms:
+    # The register alone would clear the TTL only until a delete replaces it, and survivors would then get the TTL back.
+    if status == Status.OK and (deadline_ms or (kind and keys.writes_lifetimes and head_deadline(&keys.head))):
         status = put_expiry(&keys.delta, deadline_ms)
     if status == Status.OK:
         status = delta_end(keys)

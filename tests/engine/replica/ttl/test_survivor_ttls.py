@@ -1,5 +1,7 @@
 """Stores agree on the TTL of survivors, and a repair never takes away what a client has relied on."""
 
+from itertools import permutations
+
 import pytest
 
 from everwrite.api.expiry import repair_all
@@ -193,3 +195,25 @@ def test_an_overruled_extension_restores_nothing_although_the_end_becomes_stable
     stream_changes(b, a)
     repair_all(a)
     assert set(a.set(KEY)) == {b"new", b"newer"}
+
+
+@every_way
+@pytest.mark.parametrize("value", [b"5", b"text"])
+@pytest.mark.parametrize("deleter", [0, 1])
+def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, value, deleter):
+    writer, _, counter = stores = sharing(3)
+    writer[KEY] = b"1"
+    exchange(*stores)
+    at(1, *stores)
+    writer[KEY] = value
+    writer.expire(KEY, 1000)
+    writer[KEY] = value
+    at(2, *stores)
+    stores[deleter].delete(KEY)
+    access.increment(counter, KEY, 7)
+    at(5, *stores)
+    for _ in range(2):
+        for sender, receiver in permutations(stores, 2):
+            deliver(sender, receiver)
+            repair_all(receiver)
+    assert [(store[KEY], expiry_s(store)) for store in stores] == [(b"7", None)] * 3

@@ -107,6 +107,7 @@ def test_replicas_converge_under_mixed_levels(policy):
                 if rng.random() < 0.5:
                     rng.choice([send_changes, send_state])(*rng.sample(stores, 2))
             exchange(*stores)
+            exchange(*stores)  # the TTL repairs of the first round
             assert shown(a) == shown(b) == shown(c), seed
 
 
