@@ -247,6 +247,9 @@ cdef Extension _extension_of(ExpiryConflicts conflicts, NewEnd end, const Standi
     if end.cause == STATE_ONLY:
         return None
     if repair is not None and not repair.is_replaced(keys):
+        # A refill drops only the TTLs that it has seen.
+        if dot_compare(first.reset, repair.ttl) == 0 and dot_compare(first.refill_saw, end.ttl) < 0:
+            return None
         if dot_compare(end.ttl, repair.ttl) < 0 or dot_compare(first.extension.dot, repair.ttl) <= 0:
             is_evicted = end.cause == KEY_EVICTION and repair.deadline
             return None if is_evicted or dot_compare(repair.begun, end.ttl) > 0 else repair
