@@ -51,6 +51,7 @@ cdef class ExpiryConflicts:
 
     cdef int _queue_renumbering(self, const Change* change) noexcept with gil
     cdef int _run(self, object repair) except -1
+    cdef int _start(self, object repair) except -1
     cdef int _run_first(self, RepairTable table, bint wait, int limit) except -2
     cdef int _settle_ttl(self, bytes key) except -1
     cdef int _unwatch_stable(self, int limit) except -1

@@ -162,12 +162,23 @@ cdef class ExpiryConflicts:
                 self.restored = dict(list(self.restored.items())[WATCHED_MAX:])
         return made
 
+    cdef int _start(self, object repair) except -1:
+        """As `_run`, and queues the other steps. A new search for survivors replaces an earlier one."""
+        cdef int made = self._run(repair)
+        if (<Repair>repair).is_unfinished:
+            _open_tables(self)
+            key = (<Repair>repair).key
+            if type(repair) is SurvivorsTtl:
+                self.due.put(key, [each for each in self.due.get(key) if type(each) is not SurvivorsTtl])
+            self.queue(repair)
+        return made
+
     cdef int repair_urgent(self) noexcept with gil:
         urgent, self.urgent, self.has_urgent = self.urgent, [], False
         try:
             for repair in urgent:
                 try:
-                    self._run(repair)
+                    self._start(repair)
                 except ReadOnlyError:
                     self.queue(repair)
             return Status.OK
@@ -186,7 +197,7 @@ cdef class ExpiryConflicts:
         try:
             for table in (self.due, self.waiting):
                 while made < limit and visits and (step := self._run_first(table, wait, limit)) >= 0:
-                    made, visits = made + step, visits - 1
+                    made, visits = made + step, 0 if wait and self.has_more else visits - 1
             self.has_more = visits == 0
             self._unwatch_stable(limit)
             if len(self.waiting) == 0:
@@ -198,7 +209,7 @@ cdef class ExpiryConflicts:
         return made
 
     cdef int _run_first(self, RepairTable table, bint wait, int limit) except -2:
-        """Make the oldest repair. Returns its updates, at least `limit` if it is unfinished; -1: none is due."""
+        """Make the oldest repair. Returns its updates, at least `limit` if more follow; -1: none is due."""
         if (key := table.first()) is None:
             return -1
         repairs = table.get(key)
@@ -207,7 +218,8 @@ cdef class ExpiryConflicts:
             return -1
         cdef int made = self._run(repair)
         if repair.is_unfinished:
-            return max(made, limit)
+            self.has_more = True
+            return max(made, limit) if made else 0
         table.put(key, repairs[1:])
         if type(repair) is Extension:
             repair.writers = {}
@@ -223,7 +235,7 @@ cdef class ExpiryConflicts:
             return 0
         cdef SurvivorsTtl repair = SurvivorsTtl()
         repair.key = key
-        return self._run(repair)
+        return self._start(repair)
 
     cdef int _unwatch_stable(self, int limit) except -1:
         cdef Extension oldest

@@ -48,6 +48,8 @@ cdef class LostTtl(Repair):
 cdef bint has_own_ttl(Keyspace keys) noexcept nogil
 cdef bint outlives(const Head* head, Dot ended) noexcept nogil
 cdef bint load_their_head(Keyspace keys, const Change* change) noexcept nogil   # of a full state, into `keys.theirs`
+# Some of the `entries_of` a collection from the name `start` on, and the name of the next one or None.
+cdef tuple page_of_entries(Keyspace keys, int kind, bytes start)
 cdef bint has_write(const Element* element, Dot dot) noexcept nogil
 
 cdef uint64_t last_own_update(Keyspace keys) noexcept nogil     # its timestamp; 0: it is stable, or there is none

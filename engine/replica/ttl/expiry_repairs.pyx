@@ -154,12 +154,11 @@ def entries_of(Keyspace keys, int kind):
     else:
         start = b""
         while start is not None:
-            entries, start = _page_of_entries(keys, kind, start)
+            entries, start = page_of_entries(keys, kind, start)
             yield from entries
 
 
-cdef tuple _page_of_entries(Keyspace keys, int kind, bytes start):
-    """Some entries from the name `start` on, and the name of the next one or None."""
+cdef tuple page_of_entries(Keyspace keys, int kind, bytes start):
     cdef Walk walk
     cdef Slice name
     cdef size_t size = 0

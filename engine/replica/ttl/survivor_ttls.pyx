@@ -18,13 +18,8 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.races.assumptions cimport ASSUMED_TTL
 from everwrite.keys.races.order_checks cimport note_ttl_repair
 from everwrite.keys.ttl.lifetime_writes cimport record_ttl_repair
-from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, is_own, shows_survivors
+from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, is_own, page_of_entries, shows_survivors
 from everwrite.util.arguments cimport bytes_slice
-
-from everwrite.replica.ttl.expiry_repairs import entries_of
-
-cdef enum:
-    RESETTER_READS_MAX = 10_000     # elements, in search of other stores' writes
 
 
 cdef struct Deadlines:
@@ -45,8 +40,9 @@ cdef class SurvivorsTtl(Repair):
         cdef int64_t shown = head_deadline(&keys.head) if is_repaired(&keys.head) else self.held.deadline
         if self.held.dot.timestamp and choices.of_survivors != shown:
             _report_overwritten_ttl(keys, self.key, self.held.dot)
-        cdef int64_t wanted = _wanted_deadline(keys, &choices)
-        if wanted == head_deadline(&keys.head):
+        self.held.dot.timestamp = 0
+        cdef int64_t wanted = _wanted_deadline(self, keys, &choices)
+        if self.is_unfinished or wanted == head_deadline(&keys.head):
             return 0
         note_ttl_repair(keys)
         checked(keys, delta_begin(keys) or put_expiry(&keys.delta, wanted))
@@ -97,35 +93,25 @@ cdef bint lags_repair(Keyspace keys) noexcept nogil:
     return False
 
 
-cdef int64_t _wanted_deadline(Keyspace keys, const Deadlines* choices) except? -1:
+cdef int64_t _wanted_deadline(SurvivorsTtl repair, Keyspace keys, const Deadlines* choices) except? -1:
+    """Valid unless this sets `repair.is_unfinished`."""
     cdef const Head* head = &keys.head
     cdef Dot reset = newest_reset(head)
     cdef uint64_t restarter = head.lifetimes.restart.origin >> 16 if head.has_lifetimes else 0
     cdef Dot settled = Dot(0, UINT64_MAX)
-    cdef int64_t deadline = choices.of_resetter
     if choices.of_resetter == choices.of_restarter == choices.of_survivors:
-        return deadline
-    if is_own(keys, reset.origin) and _element_count(head) > RESETTER_READS_MAX:
-        # The stores that may own survivors look for them.
-        if head_deadline(head) in (choices.of_resetter, choices.of_restarter) or not is_repaired(head):
-            return head_deadline(head)
-        return choices.of_survivors
+        return choices.of_resetter
+    if repair.positions is None or dot_compare(repair.searched, reset) != 0:
+        repair.searched, repair.positions, repair.shows_restarter = reset, {}, False
     if head.has_lifetimes and dot_compare(head.lifetimes.settled, reset) > 0:
         settled = head.lifetimes.settled
-    for origin, timestamp in _live_writes(keys):
+    for origin, timestamp in _next_live_writes(keys, repair.positions):
         if origin >> 16 not in (reset.origin >> 16, settled.origin >> 16) and timestamp < settled.timestamp:
             if origin >> 16 != restarter:
                 return choices.of_survivors
-            deadline = choices.of_restarter
-    return deadline
-
-
-cdef uint64_t _element_count(const Head* head) noexcept nogil:
-    cdef uint64_t count = 0
-    cdef int i
-    for i in range(head.collection_count):
-        count += head.collections[i].count
-    return count
+            repair.shows_restarter = True
+    repair.is_unfinished = any(repair.positions.values())
+    return choices.of_restarter if repair.shows_restarter else choices.of_resetter
 
 
 cdef list _live_increments(const Row* rows, size_t size):
@@ -134,19 +120,24 @@ cdef list _live_increments(const Row* rows, size_t size):
     return [(rows[i].origin, rows[i].floor + 1) for i in range(size) if row_live(&rows[i])]
 
 
-def _live_writes(Keyspace keys):
-    """Yield the origin and timestamp of each write and total that the loaded key shows."""
+def _next_live_writes(Keyspace keys, dict positions):
+    """Yield the origin and timestamp of the writes and totals in the loaded key's head and next pages."""
     cdef const Head* head = &keys.head
     cdef const Element* element = &keys.their_element
     cdef size_t i
     cdef int number
+    starts = dict(positions)
+    positions.clear()
     yield from _live_increments(head.rows, head.size)
     if head.has_register and not head.tombstone:
         yield head.dot.origin, head.dot.timestamp
         if head_kind(head) == KIND_STRING:
             return      # it hides surviving elements
     for number in range(head.collection_count):
-        for _, stored in entries_of(keys, head.collections[number].kind) if head.collections[number].count else ():
+        kind = head.collections[number].kind
+        start = starts.get(kind, b"") if head.collections[number].count else None
+        entries, positions[kind] = ((), None) if start is None else page_of_entries(keys, kind, start)
+        for _, stored in entries:
             checked(keys, element_decode(&keys.their_element, bytes_slice(stored)))
             yield from [(element.dots[i].dot.origin, element.dots[i].dot.timestamp) for i in range(element.size)]
             yield from _live_increments(element.rows, element.row_count)

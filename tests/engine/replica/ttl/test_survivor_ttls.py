@@ -39,14 +39,22 @@ def test_the_deleting_store_shows_the_ttl_of_survivors_without_their_stores_repa
 
 
 @every_way
-def test_the_deleting_store_leaves_the_search_in_a_large_key_to_the_others(deliver):
+@pytest.mark.parametrize("survives", [True, False])
+def test_the_search_for_survivors_in_a_large_key_takes_steps(deliver, survives):
     a, b = with_survivor(2)
-    b.set(KEY).add(*(b"%d" % number for number in range(10_000)))
+    b.set(KEY).add(*(b"%d" % number for number in range(50_000)))
+    if not survives:
+        a.set(KEY).remove(b"survivor")
     deliver(a, b)
-    repair_all(b)
-    assert expiry_s(b) is None
+    steps = 0
+    while b.expiry_conflicts and steps < 100:
+        assert b.repair_expiry() <= 1
+        at(20 + steps, a, b)
+        steps += 1
+    assert 3 < steps < 100
+    assert expiry_s(b) == (1000 if survives else None)
     exchange(a, b)
-    assert expiry_s(a) == expiry_s(b) == 1000
+    assert expiry_s(a) == expiry_s(b) == (1000 if survives else None)
 
 
 @every_way
