@@ -173,6 +173,7 @@ cdef class Keyspace:
     cdef uint32_t volatile_databases    # ... which evicts only keys with a TTL
     cdef bint has_other_regions
     cdef uint32_t region_count          # of the cluster; 0: unknown
+    cdef uint64_t opened_at             # no update from before the opening has a greater timestamp
     cdef uint64_t policies_since        # the timestamp at which they were first set after opening
     cdef bint is_serial                 # consensus has ordered this command after all older writes, seen or not
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region

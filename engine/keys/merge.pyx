@@ -15,12 +15,13 @@ from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_re
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Lifetimes, Replacement, Row, Sum,
-    TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
-    head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key, reset_row,
+    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Head, Lifetimes, Replacement, Row,
+    Sum, TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
+    head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key,
+    reset_row,
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
-from everwrite.crdt.ttl.implied_ttls cimport record_implied_ttls
+from everwrite.crdt.ttl.implied_ttls cimport live_set_dot, record_implied_ttls
 from everwrite.crdt.ttl.lifetimes cimport (
     add_ttl_write, collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
     newest_ttl_write, no_ttl_write, start_lifetimes,
@@ -164,11 +165,20 @@ cdef bint merge_may_read(Keyspace keys, const Change* change) noexcept nogil:
     return False
 
 
+cdef inline Dot _ttl_command(const Head* head) noexcept nogil:
+    """The write that has given the key its TTL, for race reports. A plain SET counts as none."""
+    if head.ttl_count:
+        return ttl_setter(head)
+    if head.has_expiry and head.deadline == 0 and dot_compare(head.expiry_dot, live_set_dot(head)) <= 0:
+        return Dot(0, 0)
+    return head.expiry_dot
+
+
 cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     """state' = join(state, change), for the loaded key. An error leaves it half merged."""
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
-    cdef Dot ttl_before = ttl_setter(&keys.head) if keys.head.ttl_count else keys.head.expiry_dot
+    cdef Dot ttl_before = _ttl_command(&keys.head)
     cdef int64_t field_deadline_before = keys.head.field_deadline
     cdef int alive_before = kinds_alive(&keys.head)
     cdef bint known, evicted = head_evicted(&keys.head)

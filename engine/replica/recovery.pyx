@@ -124,7 +124,7 @@ cdef object recover(
         *vector_dict(&keys.applied).values(),
         0,
     )
-    keys.own_origin = identity_file.identity.origin
+    keys.own_origin, keys.opened_at = identity_file.identity.origin, keys.clock.last
     # By the old id: a copy has that store's uncommitted writes.
     keys.commits_unknown = _has_ledger(keys, old.store_id)
     # The next seal would void a tool's offline writes if their timestamps passed for ordered ones.

@@ -12,7 +12,9 @@ from everwrite.crdt.ttl.lifetimes cimport (
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
-from everwrite.replica.ttl.expiry_repairs cimport Leftovers, checked, copied, has_unstable_updates, last_own_update
+from everwrite.replica.ttl.expiry_repairs cimport (
+    Leftovers, checked, copied, has_unstable_updates, is_own, last_own_update,
+)
 from everwrite.replica.ttl.standing cimport Standing, standing_of
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, reader_of
 
@@ -93,6 +95,13 @@ cdef int _count_stable(Keyspace keys, const Standing* now) noexcept nogil:
     )
 
 
+cdef bint _has_lost_note(Keyspace keys, const Standing* before) noexcept nogil:
+    """Whether the TTL has arrived after this store's last update, and a restart may have interrupted that backlog."""
+    return before.updated <= keys.opened_at and has_passed(before.ttl, <int64_t>(before.updated >> 16)) and (
+        not is_own(keys, before.ttl.dot.origin)
+    )
+
+
 cdef int follow_lapse(
     ExpiryConflicts conflicts, const Standing* before, uint64_t writer, Dot previous, Slice state
 ) except -1:
@@ -104,6 +113,8 @@ cdef int follow_lapse(
         lapse = Lapse()
         lapse.key, lapse.before, lapse.is_recorded = copied(keys.loaded_key()), before[0], True
         lapse.writers[writer] = keys.clock.now_ms()
+        if _has_lost_note(keys, before):
+            lapse.before.ttl = no_ttl_write()
     if before.ttl.deadline == lapse.before.ttl.deadline:
         lapse.before.at_ms = before.at_ms
     if state.size and not lapse.state:

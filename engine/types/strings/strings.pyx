@@ -104,7 +104,8 @@ cdef int _set_by_delta(
     if status == Status.OK:
         status = put_resets(keys)
     # The register alone would clear the TTL only until a delete replaces it, and survivors would then get the TTL back.
-    if status == Status.OK and (deadline_ms or (kind and keys.writes_lifetimes and head_deadline(&keys.head))):
+    cdef bint clears_ttl = keys.writes_lifetimes and not keys.expired and head_deadline(&keys.head) != 0
+    if status == Status.OK and (deadline_ms or clears_ttl):
         status = put_expiry(&keys.delta, deadline_ms)
     if status == Status.OK:
         status = delta_end(keys)

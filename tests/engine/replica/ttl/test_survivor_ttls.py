@@ -6,8 +6,10 @@ import pytest
 
 from everwrite.api.expiry import repair_all
 from everwrite.bindings import access
+from everwrite.bindings.races import take_races, watch_races
+from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, at, resync, sharing
-from tests.support.stores import exchange, send_changes, stream_changes
+from tests.support.stores import exchange, open_store, send_changes, stream_changes
 
 every_way = pytest.mark.parametrize("deliver", [send_changes, resync])
 
@@ -208,13 +210,17 @@ def test_an_overruled_extension_restores_nothing_although_the_end_becomes_stable
 @every_way
 @pytest.mark.parametrize("value", [b"5", b"text"])
 @pytest.mark.parametrize("deleter", [0, 1])
-def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, value, deleter):
+@pytest.mark.parametrize("deletes_first", [False, True])
+def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, value, deleter, deletes_first):
     writer, _, counter = stores = sharing(3)
     writer[KEY] = b"1"
     exchange(*stores)
     at(1, *stores)
     writer[KEY] = value
     writer.expire(KEY, 1000)
+    if deletes_first:
+        exchange(*stores)
+        writer.delete(KEY)
     writer[KEY] = value
     at(2, *stores)
     stores[deleter].delete(KEY)
@@ -225,3 +231,42 @@ def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, val
             deliver(sender, receiver)
             repair_all(receiver)
     assert [(store[KEY], expiry_s(store)) for store in stores] == [(b"7", None)] * 3
+
+
+def test_a_set_that_clears_a_ttl_is_no_race_with_another_set():
+    a, b = sharing(2)
+    for store in (a, b):
+        watch_races(store)
+    at(1, a, b)
+    a[KEY] = b"5"
+    access.increment(a, KEY, 7)
+    at(2, a, b)
+    b[KEY] = b"5"
+    exchange(a, b)
+    assert a[KEY] == b[KEY] == b"12"
+    assert take_races(a) == take_races(b) == []
+
+
+@every_way
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_write_after_a_missed_expiry_joins_the_new_lifetime_across_a_restart(deliver, restarts):
+    files = MemoryFiles()
+    a, b = open_store(1, now_ms=NOW_MS, files=files), open_store(2, now_ms=NOW_MS)
+    a.set(KEY).add(b"old")
+    b[b"hello"] = b""
+    exchange(a, b)
+    b.expire(KEY, 8)
+    first_part = list(b.changes(a.applied))
+    at(21, a, b)
+    a.set(KEY).add(b"acknowledged")
+    at(22, a, b)
+    b.set(KEY).add(b"new")
+    at(25, a, b)
+    for batch in first_part:
+        a.apply_batch(batch)
+    if restarts:
+        a.close()
+        a = open_store(1, now_ms=NOW_MS + 25_000, files=files)
+    deliver(b, a)
+    exchange(a, b)
+    assert set(a.set(KEY)) == set(b.set(KEY)) == {b"acknowledged", b"new"}
