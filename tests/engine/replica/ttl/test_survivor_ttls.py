@@ -216,7 +216,7 @@ def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, val
     writer[KEY] = b"1"
     exchange(*stores)
     at(1, *stores)
-    writer[KEY] = value
+    writer[KEY] = b"2"
     writer.expire(KEY, 1000)
     if deletes_first:
         exchange(*stores)
