@@ -122,7 +122,9 @@ class Backlogs:
 
 
 def _lags(status: dict[str, Any]) -> bool:
-    return bool((status["lag_seconds"] or 0) >= BACKLOG_SECONDS_MIN and status["lag_changes"] != 0)
+    # A resync counts only the changes in flight, and has none between two paced steps.
+    has_changes = status["lag_changes"] != 0 or status["resync_progress"] is not None
+    return has_changes and (status["lag_seconds"] or 0) >= BACKLOG_SECONDS_MIN
 
 
 def _rank(status: dict[str, Any]) -> tuple[bool, bool, float]:

@@ -415,7 +415,7 @@ class Lab:
             standby=bool(peer.get("standby")),
             via=peer.get("via"),
             lag_seconds=peer.get("lag_seconds"),
-            lag_changes=peer.get("lag_changes"),
+            lag_changes=None if peer.get("resyncing") else peer.get("lag_changes"),
             carried_bytes=link.statistics().carried_bytes if link is not None else 0,
         )
 

@@ -74,9 +74,12 @@ class LabRegions:
         agreed = [each["seconds"] for each in views if each["state"] == standing.state]
         behind = max((node["lag_seconds"] for each in views for node in each["nodes"]), default=0.0)
         end = _last_end(name, (health["events"] for region, health in told if region != name))
+        state = standing.state if told else UNKNOWN
+        if state in ("healthy", "degraded") and any(each["recovering_from"] for each in views):
+            state = "recovering"  # as in `everwrite status`; it keeps its clients
         return RegionStatus(
             region=name,
-            state=standing.state if told else UNKNOWN,
+            state=state,
             seconds=max(agreed, default=None),
             clients=share,
             drained_to=next((each["drained_to"] for each in views if each["drained_to"]), None),

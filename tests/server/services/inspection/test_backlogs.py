@@ -8,6 +8,7 @@ from everwrite.server.services.inspection.backlogs import Backlogs
 
 MB = 1_000_000
 AWAY = {"sending": False, "lag_seconds": 9.5, "lag_changes": 1, "via": "", "unacked_bytes": 0, "resync_progress": None}
+PAUSED_RESYNC = AWAY | {"sending": True, "lag_changes": 0, "resync_progress": 0.5}
 
 
 @pytest.mark.parametrize(
@@ -19,13 +20,14 @@ AWAY = {"sending": False, "lag_seconds": 9.5, "lag_changes": 1, "via": "", "unac
         ({"log_keep_seconds": 60}, 100 * MB, "log_keep_seconds", 50.5),
     ],
 )
-def test_the_time_left_follows_the_tightest_limit(settings, room_bytes, limit, seconds):
+@pytest.mark.parametrize("status", [AWAY, PAUSED_RESYNC])
+def test_the_time_left_follows_the_tightest_limit(settings, room_bytes, limit, seconds, status):
     """The peer has missed ten seconds of a log that grows by a megabyte a second, on a disk that had 100 MB for it."""
     log, room = {"log_end": 0, "log_bytes": 0}, [100 * MB]
     store = SimpleNamespace(statistics=lambda: log, disk=SimpleNamespace(fit_retention=lambda most: min(most, room[0])))
     replicator = SimpleNamespace(
         peers=[SimpleNamespace(region="us", former=False, sender=None, last_error=None)],
-        statuses=lambda _: [AWAY],
+        statuses=lambda _: [status],
         membership=SimpleNamespace(stores=True, ring_of=lambda _: None),
     )
     config = SimpleNamespace(**{"region": "eu", "log_keep_bytes": None, "log_keep_seconds": 0, **settings})

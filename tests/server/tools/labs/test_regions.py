@@ -30,6 +30,7 @@ class Told:
         self.seconds = 90.0
         self.drained: dict[str, str] = {}
         self.behind = 0.0
+        self.recovering_from: list[str] = []
         self.events: list[dict[str, Any]] = []
         self.now = 0.0
 
@@ -40,6 +41,7 @@ class Told:
             {
                 "region": name, "state": state, "seconds": self.seconds, "drained_to": self.drained.get(name),
                 "nodes": [{"lag_seconds": self.behind if name == REGIONS[0] else 0.0}],
+                "recovering_from": self.recovering_from if name == REGIONS[0] else [],
             }
             for name, state in self.states.items()
         ]  # fmt: skip
@@ -69,6 +71,12 @@ def test_the_table_tells_the_end_of_a_region_and_its_return() -> None:
     assert (told.row()[1], told.row()[4]) == ("5%", "no writes came late")
     told.events, told.seconds = [END, BACK, LATE], 8000.0
     assert told.row() == ("us-east", "33%", "healthy", "2 h", "3 writes came late")
+
+
+def test_a_region_with_a_partial_copy_is_recovering_and_keeps_its_clients() -> None:
+    told = Told()
+    told.recovering_from = ["apac"]
+    assert told.row()[1:3] == ("33%", "recovering")
 
 
 def test_a_region_that_gets_no_clients_by_hand_is_shown_as_that() -> None:
