@@ -117,7 +117,7 @@ class Agreement:
     def __init__(self, comparison: Repairs, compare: Compare) -> None:
         self._comparison = comparison
         self._compare = compare
-        self._awaited = self._owed = self._begun = False
+        self._awaited = self._owed = self._begun = self._was_early = False
         self._passes = 0
         # How many partitions are left and how often jobs were postponed, and since when.
         self._progress = 0, 0
@@ -130,10 +130,14 @@ class Agreement:
         """
         if awaited != self._awaited:
             self._awaited = self._owed = awaited
-            self._begun, self._passes, self._progress_at = False, 0, now
+            self._begun, self._was_early, self._passes, self._progress_at = False, False, 0, now
         if not self._owed:
             return False
         comparison = self._comparison
+        if self._begun and comparison.running and not (level or self._was_early):
+            # It began before the link with the backlog was up, and its scans would compete with that.
+            comparison.cancel()
+            self._begun, self._was_early, self._passes = False, True, self._passes - 1
         progress = comparison.left, comparison.postponed
         if progress != self._progress or not (level or self._begun):
             self._progress, self._progress_at = progress, now

@@ -47,6 +47,8 @@ __all__ = ["Filling", "filled_partitions"]
 PURGE_INTERVAL: Final = 0.02
 # How often is looked at what nobody announces, and how soon again at what a full disk has prevented.
 LOOK_INTERVAL: Final = 1.0
+# A catch-up leaves out a region whose backlog lasts longer: that must not keep this one from recovering.
+LAGGING_SECONDS: Final = 10.0
 
 
 def filled_partitions(store: Database) -> bytes:
@@ -92,9 +94,11 @@ class Filling:
         self._survey = Survey(store, membership, settings.leaving_patience)
         self._comparisons = Comparisons(membership, settings, rng, self._filled)
         # What an operator asks for, what a proof needs, and what a node that was away does.
-        self.repairs, self.proofs = Repairs(membership, self._filled), Repairs(membership, self._filled)
-        self.catching_up = Repairs(membership, self._filled, BacklogWaits(membership, settings))
-        queues = [each.queue for each in (self._survey, self.repairs, self.proofs, self.catching_up, self._comparisons)]
+        self.repairs = Repairs(membership, self._filled)
+        self.proofs = Repairs(membership, self._filled, BacklogWaits(membership, settings))
+        self.catching_up = Repairs(membership, self._filled, BacklogWaits(membership, settings), LAGGING_SECONDS)
+        # A proof may wait for a whole backlog, so it must not come before the catch-up.
+        queues = [each.queue for each in (self._survey, self.repairs, self.catching_up, self.proofs, self._comparisons)]
         self._scheduler = Scheduler(
             membership, reconciliations, [self._fills, self._hand_off, *queues], settings.reconcile_retry,
             self._wake_up, horizon, self._filled,

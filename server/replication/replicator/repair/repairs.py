@@ -6,9 +6,10 @@ scheduler. A dry run changes nothing on either side.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
 from everwrite.server.replication.protocol.receiver import Receiver
@@ -24,9 +25,6 @@ from everwrite.server.replication.replicator.repair.scheduler import (
 
 __all__ = ["Repairs"]
 
-# Another region whose backlog lasts longer is left out: it must not keep this one from recovering.
-LAGGING_SECONDS: Final = 10.0
-
 
 @dataclass(slots=True)
 class _Comparison:
@@ -40,13 +38,20 @@ class _Comparison:
 class Repairs:
     """The last repair, under way or over. `filled`: what this node has in full, kept up to date by whoever owns it.
 
-    With `waits`, its jobs wait for the backlogs of logs and resyncs.
+    With `waits`, its jobs wait for the backlogs of logs and resyncs. Another region whose own backlog lasts for
+    `lagging_seconds` is left out.
     """
 
-    def __init__(self, membership: Membership, filled: Collection[int], waits: BacklogWaits | None = None) -> None:
+    def __init__(
+        self,
+        membership: Membership,
+        filled: Collection[int],
+        waits: BacklogWaits | None = None,
+        lagging_seconds: float = math.inf,
+    ) -> None:
         # A partition that was handed off meanwhile is for its new replicas to compare.
         self.queue = Queue(lambda name: filled, self._compared, self._postpones)
-        self._waits = waits
+        self._waits, self._lagging_seconds = waits, lagging_seconds
         self._membership = membership
         self._own = membership.identity
         self._filled = filled
@@ -55,7 +60,7 @@ class Repairs:
         self._there_at_first: set[str] = set()
         # Regions of which no node is connected with this one.
         self._regions_left_out: tuple[str, ...] = ()
-        # Those that were dropped for their backlog before they were compared in full.
+        # Those that were dropped before they were compared in full.
         self.cut_short: set[str] = set()
 
     def start(self, *, dry_run: bool = False, thorough: bool = False, after: Mapping[int, int] | None = None) -> bool:
@@ -76,6 +81,11 @@ class Repairs:
         reached = {peer.region for peer in connected.values()}
         self._regions_left_out = tuple(sorted(known - reached))
         return True
+
+    def cancel(self) -> None:
+        """Drop what is left to compare. Its regions count as `cut_short`."""
+        for region in {name.rpartition("/")[0] for name in self.queue.pending()}:
+            self._leave_out(region)
 
     def rings_changed(self) -> None:
         """Compare the partitions that peers have handed off with their new replicas instead."""
@@ -107,7 +117,7 @@ class Repairs:
     def _postpones(self, now: float, name: str, link: Receiver, answer: Reconciling) -> bool:
         if self._waits is None or not self._waits.postpones(now, name, link, answer):
             return False
-        if (region := name.rpartition("/")[0]) and now >= self._waits.lagging_since(name) + LAGGING_SECONDS:
+        if (region := name.rpartition("/")[0]) and now >= self._waits.lagging_since(name) + self._lagging_seconds:
             self._leave_out(region)
         return True
 
@@ -115,7 +125,7 @@ class Repairs:
         for name in self.queue.pending():
             if name.rpartition("/")[0] == region:
                 self.queue.cancel(name)
-                self.cut_short.add(region)
+                self.cut_short.add(region or self._own.region)
                 if self._waits is not None:
                     self._waits.job_finished(name)
 

@@ -37,6 +37,9 @@ class Comparison:
         self.running = True
         return True
 
+    def cancel(self) -> None:
+        self.running = False
+
     def result(self) -> tuple[dict[str, frozenset[int]], int] | None:
         return None if self.running else ({}, self.keys)
 
@@ -137,6 +140,15 @@ def test_digests_are_compared_once_for_each_recovery_and_after_the_logs() -> Non
         comparison.running = False
         assert not any(node.look(at + seconds, awaited=True, level=True) for seconds in (1004, 1005))
         assert comparison.begun == before + 1
+
+
+def test_a_comparison_that_began_before_a_backlog_appeared_starts_over_once() -> None:
+    node, comparison = agreement()
+    seen = []
+    for at, level in enumerate((True, False, False, True, False)):
+        assert node.look(at, awaited=True, level=level)
+        seen.append((comparison.begun, comparison.running))
+    assert seen == [(1, True), (1, False), (1, False), (2, True), (2, True)]
 
 
 @pytest.mark.parametrize(("gone", "keys", "passes"), [((), 0, 1), ((), 5, 2), (("eu",), 0, PASSES_MAX)])

@@ -96,6 +96,31 @@ def test_periodic_anti_entropy_waits_for_a_lagging_neighbour() -> None:
     assert resent_keys(writer) < 3
 
 
+@pytest.mark.parametrize("resync", [False, True])
+def test_a_convergence_proof_waits_for_a_long_backlog_and_lets_a_catch_up_pass(resync: bool) -> None:
+    """Its cut is from before the outage."""
+    bank = slow_bank(1, 1)
+    writer, reader = bank.all
+    filling = writer.replicator.filling
+    keys = begin_backlog(bank, writer, reader, 20, resync=resync)
+    add_states(reader, 1, 10)
+    assert filling.prove({})
+    assert catch_up(bank, writer)["regions_left_out"] == ["b"]
+    assert len(reader.db) < keys
+    bank.run_until(lambda: not filling.proofs.running, seconds=60.0)
+    assert resent_keys(writer) < 3
+    assert writer.db.digest() == reader.db.digest()
+
+
+def test_a_cancelled_comparison_names_the_regions_that_it_has_not_compared() -> None:
+    bank = slow_bank(2, 1)
+    bank.run(5.0)
+    filling = next(node for node in bank.of("a") if node.replicator.forwards.reachable()["b"]).replicator.filling
+    assert filling.catch_up()
+    filling.catching_up.cancel()
+    assert (filling.catching_up.running, filling.catching_up.cut_short) == (False, {"a", "b"})
+
+
 def test_a_region_with_a_long_backlog_is_left_out_and_named() -> None:
     bank = slow_bank(1, 1)
     writer, reader = bank.all
