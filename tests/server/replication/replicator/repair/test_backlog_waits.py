@@ -113,12 +113,14 @@ def test_a_convergence_proof_waits_for_a_long_backlog_and_lets_a_catch_up_pass(r
 
 
 def test_a_cancelled_comparison_names_the_regions_that_it_has_not_compared() -> None:
-    bank = slow_bank(2, 1)
+    bank = slow_bank(1, 2)
     bank.run(5.0)
-    filling = next(node for node in bank.of("a") if node.replicator.forwards.reachable()["b"]).replicator.filling
-    assert filling.catch_up()
-    filling.catching_up.cancel()
-    assert (filling.catching_up.running, filling.catching_up.cut_short) == (False, {"a", "b"})
+    fillings = [node.replicator.filling for node in bank.of("b")]
+    for filling in fillings:
+        assert filling.catch_up()
+        filling.catching_up.cancel()
+        assert not filling.catching_up.running
+    assert sorted(sorted(each.catching_up.cut_short) for each in fillings) == [["a", "b"], ["b"]], "one is the gateway"
 
 
 def test_a_region_with_a_long_backlog_is_left_out_and_named() -> None:
