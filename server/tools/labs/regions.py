@@ -75,7 +75,7 @@ class LabRegions:
         behind = max((node["lag_seconds"] for each in views for node in each["nodes"]), default=0.0)
         end = _last_end(name, (health["events"] for region, health in told if region != name))
         state = standing.state if told else UNKNOWN
-        if state in ("healthy", "degraded") and any(each["recovering_from"] for each in views):
+        if state in ("healthy", "degraded") and any(each.get("recovering_from") for each in views):
             state = "recovering"  # as in `everwrite status`; it keeps its clients
         return RegionStatus(
             region=name,
