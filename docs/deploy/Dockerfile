@@ -1,4 +1,4 @@
-# From the repository's root: docker build --file docs/deploy/Dockerfile --tag everwrite:0.6.0 .
+# From the repository's root: docker build --file docs/deploy/Dockerfile --tag everwrite:0.7.0 .
 
 FROM python:3.12-bookworm AS build
 WORKDIR /src

@@ -10,7 +10,14 @@ from pathlib import Path
 import everwrite
 from tests.cluster.processes import environment
 
-RELEASES = {"0.1": "f15238b", "0.2": "81c85918", "0.3": "f52622d2", "0.4": "c44bc6ad", "0.5": "245a096f"}
+RELEASES = {
+    "0.1": "f15238b",
+    "0.2": "81c85918",
+    "0.3": "f52622d2",
+    "0.4": "c44bc6ad",
+    "0.5": "245a096f",
+    "0.6": "17c75b1c",
+}
 # Only the previous release can run beside the current code.
 *OLDER_RELEASES, PREVIOUS_RELEASE = RELEASES
 FIRST_RELEASE = OLDER_RELEASES[0]

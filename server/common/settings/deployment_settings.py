@@ -83,7 +83,7 @@ class Kubernetes(msgspec.Struct, frozen=True):
         if not re.match(NAME_PATTERN, self.namespace):
             raise ValueError(f"namespace: must be {NAME_ALLOWED}")
         if not re.fullmatch(r"[\w./:@-]*", self.image, re.ASCII):
-            raise ValueError("image: must be like registry.example/everwrite:0.6.0")
+            raise ValueError("image: must be like registry.example/everwrite:0.7.0")
 
     def host_names(self, region: str, node: str) -> list[str]:
         """The names under which a node is reached inside its Kubernetes cluster."""

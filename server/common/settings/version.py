@@ -23,9 +23,9 @@ class Release(NamedTuple):
         return f"{self.major}.{self.minor}"
 
 
-RELEASE: Final = Release(0, 6)
+RELEASE: Final = Release(0, 7)
 # The only other release that may run in the same cluster.
-PREVIOUS_RELEASE: Final = Release(0, 5)
+PREVIOUS_RELEASE: Final = Release(0, 6)
 
 
 # Cached, because the package may be upgraded under a running node.

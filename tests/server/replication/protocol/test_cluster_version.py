@@ -183,8 +183,8 @@ def test_a_version_that_cannot_be_stored_is_not_used(monkeypatch):
 
 def test_an_old_peer_is_refused_with_the_upgrade_path():
     text = refusal(Cluster(["us"], stored=ALL_FEATURES).start(us=[]).greet(features=ALL_FEATURES))
-    assert "xx/a runs a release before 0.5" in text
-    assert "first run 0.5 on every node" in text
+    assert f"xx/a runs a release before {PREVIOUS_RELEASE}" in text
+    assert f"first run {PREVIOUS_RELEASE} on every node" in text
 
 
 @pytest.mark.parametrize("version", [PREVIOUS, Version(OLDEST_VERSION, Basis.ESTABLISHED)], ids=str)

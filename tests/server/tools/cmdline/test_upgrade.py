@@ -25,8 +25,8 @@ FINAL = NodeReport(release=RELEASE, cluster_version=Version(RELEASE, Basis.FINAL
 @pytest.mark.parametrize(
     ("one", "other", "notice", "obstacle"),
     [
-        (UPGRADED, OLD, "Once all nodes run 0.6, end it", "r/b runs release 0.5"),
-        (UPGRADED, "it is down", "can return to release 0.5", "r/b does not report (it is down)"),
+        (UPGRADED, OLD, f"Once all nodes run {RELEASE}, end it", f"r/b runs release {PREVIOUS_RELEASE}"),
+        (UPGRADED, "it is down", f"can return to release {PREVIOUS_RELEASE}", "r/b does not report (it is down)"),
         (UPGRADED, UPGRADED, "End it with `everwrite upgrade finalize`", None),
         (UPGRADED, NodeReport(release=RELEASE, read_only=True), "is not finalized", "r/b cannot write"),
         (UPGRADED, FINAL, "has not reached every node", None),
@@ -72,7 +72,7 @@ def test_finalizing_needs_every_node(tmp_path, monkeypatch, capsys, request):
     assert json.loads(ew.output("upgrade", "status", option, "--output=json"))["cluster_version"] == "0.4"
     assert not writes_json_runs(first)
     for _ in range(2):
-        assert "finalized at version 0.6" in ew.output("upgrade", "finalize", option)
+        assert f"finalized at version {RELEASE}" in ew.output("upgrade", "finalize", option)
     assert [load_version(file).release for file in files] == [RELEASE] * 2
     assert writes_json_runs(first)
     eventually(lambda: "finalize" not in ew.run("status", option)[1])
