@@ -16,6 +16,7 @@ from everwrite.client.addresses import Address
 from everwrite.client.commands import Command, word
 from everwrite.client.news import Leader, LeaderMap
 from everwrite.crdt.database_keys import database_prefix
+from everwrite.util.backoff import Backoff
 
 __all__ = ["Leaders"]
 
@@ -28,10 +29,9 @@ NODE_COMMANDS: Final = frozenset(
 WRAPPERS: Final = frozenset((b"EW.FRESH", b"EW.ONCE"))
 # So many commands of a pipeline decide where it goes.
 VOTERS_MAX: Final = 32
-# The first pause after a failure, which then doubles. An address that never answered is probably behind NAT.
-BACKOFF_SECONDS: Final = 1.0
-UNREACHED_BACKOFF_SECONDS: Final = 10.0
-BACKOFF_MAX_SECONDS: Final = 600.0
+BACKOFF: Final = Backoff(1.0, 600.0)
+# An address that never answered is probably behind NAT.
+UNREACHED_BACKOFF: Final = Backoff(10.0, 600.0)
 # After a leader has failed, a successor is expected for so long.
 ELECTION_SECONDS: Final = 5.0
 
@@ -108,8 +108,7 @@ class Leaders:
             health.retry_at = now + self._pause(health)
 
     def _pause(self, health: _Health) -> float:
-        first = BACKOFF_SECONDS if health.reached else UNREACHED_BACKOFF_SECONDS
-        return min(BACKOFF_MAX_SECONDS, first * 2.0 ** min(health.failures - 1, 16)) * self._rng.uniform(0.5, 1.0)
+        return (BACKOFF if health.reached else UNREACHED_BACKOFF).jittered(health.failures - 1, self._rng)
 
 
 def _leader_of(commands: Sequence[Command[Any]], level: str | None, leaders: LeaderMap, prefix: bytes) -> Leader | None:

@@ -17,11 +17,11 @@ from everwrite.client.addresses import Address
 from everwrite.client.commands import Command
 from everwrite.client.leaders import Leaders
 from everwrite.client.news import Leader, News, Told
+from everwrite.util.backoff import Backoff
 
 __all__ = ["Router"]
 
-BACKOFF_MIN_SECONDS = 0.05
-BACKOFF_MAX_SECONDS = 5.0
+BACKOFF: Final = Backoff(0.05, 5.0)
 # How often nodes are asked where the others are: as a rule, while home is away, and at most, after failures. At first
 # it is more often, too, since a node that has just started knows nobody.
 NEWS_SECONDS: Final = 30.0
@@ -150,8 +150,8 @@ class Router:
             # for a request that is given up by its caller, of which nobody hears.
             node.failures += 1
             node.on_trial = True
-            node.retry_at = now + self._pause(node)
-            node.spared_until = now + BACKOFF_MAX_SECONDS
+            node.retry_at = now + BACKOFF.jittered(node.failures - 1, self._rng)
+            node.spared_until = now + BACKOFF.longest
         return node.address
 
     def wait(self, now: float) -> float:
@@ -180,8 +180,10 @@ class Router:
         node.failures += not node.on_trial
         node.on_trial = False
         node.failed_at = now
-        node.retry_at = now + self._pause(node)
-        node.spared_until = now + self._some(2 * (now - sent)) if sent < now else now
+        node.retry_at = now + BACKOFF.jittered(node.failures - 1, self._rng)
+        node.spared_until = now
+        if sent < now:
+            node.spared_until += min(BACKOFF.longest, 2 * (now - sent)) * self._rng.uniform(0.5, 1.0)
         if self._news_at < math.inf:
             self._news_at = min(self._news_at, self._asked_at + NEWS_MIN_SECONDS)
 
@@ -342,11 +344,3 @@ class Router:
         if node is None:
             node = self._gone[address] = _Node(address, "")
         return node
-
-    def _pause(self, node: _Node) -> float:
-        return self._some(BACKOFF_MIN_SECONDS * 2.0 ** min(node.failures - 1, 16))
-
-    def _some(self, seconds: float) -> float:
-        """At least half of the time, within the bound of all pauses."""
-        # Jitter keeps the clients of a node that comes back from all returning at once.
-        return min(BACKOFF_MAX_SECONDS, seconds) * self._rng.uniform(0.5, 1.0)

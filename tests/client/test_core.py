@@ -26,7 +26,7 @@ from everwrite.client.request import (
     Talk,
     Unconnected,
 )
-from everwrite.client.router import BACKOFF_MAX_SECONDS, Router
+from everwrite.client.router import BACKOFF, Router
 from everwrite.client.session import SessionState
 from everwrite.client.settings import Settings
 from everwrite.client.wire import Identity, Wire
@@ -506,7 +506,7 @@ def test_pauses_of_a_node_grow_to_a_bound(outcomes: list[bool], seed: int) -> No
     now, failures = 0.0, 0
     for good in outcomes:
         wait = router.wait(now)
-        assert 0 <= wait <= BACKOFF_MAX_SECONDS
+        assert 0 <= wait <= BACKOFF.longest
         assert (wait > 0) == (failures > 0)
         now += wait
         assert router.choose(now) == HOME[0]

@@ -13,7 +13,7 @@ from everwrite.client.addresses import Address
 from everwrite.client.commands import Safety
 from everwrite.client.replies import ErrorReply
 from everwrite.client.request import Lost, Open, Pause, Requests, Talk
-from everwrite.client.router import BACKOFF_MAX_SECONDS, BACKOFF_MIN_SECONDS, Router
+from everwrite.client.router import BACKOFF, Router
 from everwrite.client.wire import Identity, Wire
 from everwrite.errors import DeadlineError
 from tests.client.test_core import AWAY, HOME, OVERLOADED, TIMEOUT, command
@@ -110,7 +110,7 @@ def test_who_asks_alone_waits_for_a_node_that_hangs_only_now_and_then() -> None:
     gaps = [later - at for at, later in zip(crowd.hung, crowd.hung[1:], strict=False)]
     assert len(gaps) > 1
     assert min(gaps) >= 1.5 * NOTICED_SECONDS, "as long as it takes to notice, others are asked"
-    assert max(gaps) <= NOTICED_SECONDS + BACKOFF_MAX_SECONDS + 2 * TRIP_SECONDS
+    assert max(gaps) <= NOTICED_SECONDS + BACKOFF.longest + 2 * TRIP_SECONDS
 
 
 @pytest.mark.slow
@@ -125,7 +125,7 @@ def test_what_others_lack_is_still_asked_of_a_node_that_hung() -> None:
     address = first()
     router = Router({"home": HOME}, "home", random.Random(1))
     router.failed(address, NOTICED_SECONDS, 0.0)
-    now = NOTICED_SECONDS + BACKOFF_MIN_SECONDS
+    now = NOTICED_SECONDS + BACKOFF.first
     other = router.choose(now)
     assert other not in (address, None)
     assert router.has_others(now, [other])
@@ -137,10 +137,10 @@ def test_a_request_that_its_caller_gives_up_keeps_nobody_from_the_node_for_long(
     router = Router({"home": HOME}, "home", random.Random(1))
     router.failed(address, 0.0)
     assert router.choose(1.0) == address
-    assert router.choose(1.0 + BACKOFF_MAX_SECONDS - 0.1) != address, "one is under way"
-    assert router.choose(1.0 + BACKOFF_MAX_SECONDS) == address
+    assert router.choose(1.0 + BACKOFF.longest - 0.1) != address, "one is under way"
+    assert router.choose(1.0 + BACKOFF.longest) == address
     [other] = set(HOME) - {address}
     router.failed(other, 7.0)
     assert router.choose(7.0) == address, "nobody else is there"
     assert router.choose(7.0) is None
-    assert router.wait(7.0) <= BACKOFF_MIN_SECONDS
+    assert router.wait(7.0) <= BACKOFF.first

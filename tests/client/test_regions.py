@@ -18,7 +18,7 @@ from everwrite.client.commands import Safety
 from everwrite.client.news import News, Told, read_news
 from everwrite.client.replies import ErrorReply
 from everwrite.client.request import BUDGET_MAX, BUDGET_PART, PIECE_COMMANDS_MAX, Open, Release, Requests, Talk
-from everwrite.client.router import BACKOFF_MIN_SECONDS, RETURN_MAX_SECONDS, RETURN_MIN_SECONDS, Router
+from everwrite.client.router import BACKOFF, RETURN_MAX_SECONDS, RETURN_MIN_SECONDS, Router
 from everwrite.client.wire import Identity, Wire
 from everwrite.errors import Behind, EverwriteError, ReadTimeout, Unavailable
 from everwrite.server.common.settings.node_config import NodeConfig
@@ -439,7 +439,7 @@ def test_requests_that_fail_together_make_one_failure() -> None:
         world.now += 0.001
         steps.lost()
         steps.done()
-    assert world.router.retry_in(address, world.now) <= BACKOFF_MIN_SECONDS
+    assert world.router.retry_in(address, world.now) <= BACKOFF.first
     # What was sent before says nothing of a node that has answered since, and what is sent now does.
     world.router.succeeded(address, world.now)
     world.router.failed(address, world.now, 0.0)

@@ -132,7 +132,7 @@ def test_flap_damping_does_not_delay_the_replacement_of_a_hub(monkeypatch: pytes
             return cluster.seconds_until(lambda: all(b"key" in node.replica for node in cluster.nodes[3:]))
 
     damped = seconds_without_hub()
-    monkeypatch.setattr(gateways, "PACE_SECONDS_MAX", gateways.PACE_SECONDS)
+    monkeypatch.setattr(gateways, "PACE", gateways.PACE._replace(longest=gateways.PACE.first))
     assert damped <= seconds_without_hub() + 0.5
 
 

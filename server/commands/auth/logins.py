@@ -18,12 +18,12 @@ from everwrite.server.commands.auth.directory import NO_PASSWORD, Directory
 from everwrite.server.commands.auth.passwords import SALT_BYTES, derive, digest_of
 from everwrite.server.commands.auth.rules import DEFAULT, User
 from everwrite.server.common.util.fair_shares import FairLimiter, OnOveruse, host_of, ignore_overuse
+from everwrite.util.backoff import Backoff
 
 __all__ = ["Logins", "TooManyLogins"]
 
-# The n-th wrong guess in a row from an address is answered after DELAY_SECONDS * 2**(n - 1), up to DELAY_SECONDS_MAX.
-DELAY_SECONDS: Final = 0.02
-DELAY_SECONDS_MAX: Final = 1.0
+# Delays the replies to wrong guesses in a row from one address.
+PENALTY: Final = Backoff(0.02, 1.0)
 FORGET_SECONDS: Final = 60.0
 # Different passwords from one address that await their check, in all and for one user name.
 WAITING_MAX: Final = 256
@@ -109,7 +109,7 @@ class Logins:
         if (credential := self.recall(name, password)) is None:
             self._audit_failure(name, client, context)
             if guesser is None:
-                await trio.sleep(DELAY_SECONDS)
+                await trio.sleep(PENALTY.first)
             else:
                 await self._penalize(guesser)  # outside the turn: behind a proxy all clients share one address
         return credential
@@ -117,10 +117,10 @@ class Logins:
     def verify_blocking(self, name: bytes, password: bytes, client: str) -> bytes | None:
         """As `verify`, in the calling thread: for a login while a script keeps the event loop from running.
 
-        No reply can be delayed then, so after a wrong guess the address gets `TooManyLogins` for DELAY_SECONDS_MAX.
+        No reply can be delayed then, so after a wrong guess the address gets `TooManyLogins` for `PENALTY.longest`.
         """
         source, digest = self._source(host_of(client)), digest_of(password)
-        if source.failures and trio.current_time() - source.failed_at < DELAY_SECONDS_MAX:
+        if source.failures and trio.current_time() - source.failed_at < PENALTY.longest:
             raise TooManyLogins("a login from this address has just failed; try again later")
         attempt, user = self._attempt(name, digest), self._directory.users.get(name)
         if is_new := self.recall(name, password) is None and self._cached(attempt) is None:
@@ -198,4 +198,4 @@ class Logins:
 
     async def _penalize(self, source: _Source) -> None:
         source.failures, source.failed_at = source.failures + 1 if source.is_guessing else 1, trio.current_time()
-        await trio.sleep(min(DELAY_SECONDS * 2 ** min(source.failures - 1, 16), DELAY_SECONDS_MAX))
+        await trio.sleep(PENALTY.delay(source.failures - 1))

@@ -20,14 +20,14 @@ from typing import Annotated, Final, Generic, Protocol, Self, TypeVar
 import msgspec
 
 from everwrite.errors import ProtocolError
+from everwrite.util.backoff import Backoff
 from everwrite.util.quantities import plural
 
 __all__ = ["Decree", "Register"]
 
 ROUND_MAX: Final = 1 << 48  # of the first ballot
 ROUND_LEAP_MAX: Final = 1 << 32  # at a start
-RETRY_SECONDS_MIN: Final = 0.3
-RETRY_SECONDS_MAX: Final = 5.0
+BACKOFF: Final = Backoff(0.3, 5.0)
 
 
 class Decree(Protocol):
@@ -292,9 +292,8 @@ class Register(Generic[D]):
 
     def _back_off(self, now: float) -> None:
         # Doubled with each failure, and never the same twice: two that always meet would hinder each other for ever.
-        wait = min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN * 2**self._failed)
-        self._retry_at = now + wait * self._rng.uniform(0.5, 1.5)
-        self._failed = min(self._failed + 1, 10)
+        self._retry_at = now + BACKOFF.delay(self._failed) * self._rng.uniform(0.5, 1.5)
+        self._failed += 1
 
     def _about(self, attempt: _Attempt) -> tuple[int, bytes, Ballot]:
         assert self._base is not None

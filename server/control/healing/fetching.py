@@ -23,6 +23,7 @@ from everwrite.server.replication.replicator.network.connection import CONNECTIO
 from everwrite.server.replication.replicator.network.exchanges import dial, next_message
 from everwrite.server.replication.replicator.network.tls_socket import TlsSocket
 from everwrite.server.replication.replicator.repair.refetch import LOG_TOO_SHORT, refetch
+from everwrite.util.backoff import Backoff
 
 __all__ = ["RepairRun", "ask_peer"]
 
@@ -32,7 +33,7 @@ logger = logging.getLogger("everwrite.healing")
 REDIALS: Final = 4
 REDIAL_SECONDS: Final = 0.5
 SILENCE_SECONDS: Final = 15.0
-RETRY_SECONDS: Final = (0.25, 30.0)
+BACKOFF: Final = Backoff(0.5, 30.0)
 NEXT_STEP: Final = (
     "start or reconnect a replica that has them, and the repair goes on by itself; if there is none, restore a backup, "
     "or stop the node and save the other keys with `everwrite doctor DIRECTORY --salvage NEW`"
@@ -61,7 +62,7 @@ class RepairRun:
     fetched: Callable[[], object] = lambda: None
 
     def __post_init__(self) -> None:
-        self._delay, self._logged = RETRY_SECONDS[0], ""
+        self._stalls, self._logged = 0, ""
         self.log_too_short = False  # the cause of the current stall: a peer has a copy that this log cannot bridge
 
     async def run(self) -> list[Finding] | None:
@@ -109,8 +110,8 @@ class RepairRun:
     async def _stall(self, problem: str) -> bool:
         if problem != self._logged:
             logger.error("%s [event=repair_stalled]", problem)
-        self._delay, self._logged = min(2 * self._delay, RETRY_SECONDS[1]), problem
-        goes_on = await self.stalled(problem, self._delay)
+        goes_on = await self.stalled(problem, BACKOFF.delay(self._stalls))
+        self._stalls, self._logged = self._stalls + 1, problem
         self.log_too_short = False
         return goes_on
 

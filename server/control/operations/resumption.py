@@ -9,6 +9,7 @@ import trio
 
 from everwrite.errors import EverwriteError
 from everwrite.server.common.util.refusal_texts import without_counts
+from everwrite.util.backoff import Backoff
 
 __all__ = ["COORDINATING", "INTENT_MS_MAX", "Place", "Resumption"]
 
@@ -25,7 +26,7 @@ Place = tuple[str, str]
 
 class _Attempt(NamedTuple):
     due_at: float
-    pause_seconds: float = RESUME_SECONDS
+    failures: int = 0
     error: str = ""
 
 
@@ -45,7 +46,8 @@ class Resumption(Generic[K]):
         resume: Callable[[K], Awaitable[object]],
         pause_seconds_max: float,
     ) -> None:
-        self._place, self._living, self._resume, self._pause_seconds_max = place, living, resume, pause_seconds_max
+        self._place, self._living, self._resume = place, living, resume
+        self._backoff = Backoff(RESUME_SECONDS, pause_seconds_max)
         self._attempts: dict[K, _Attempt] = {}
 
     async def step(self, unfinished: Mapping[K, Place]) -> None:
@@ -58,9 +60,8 @@ class Resumption(Generic[K]):
                 try:
                     await self._resume(key)
                 except EverwriteError as error:
-                    pause = min(2 * attempt.pause_seconds, self._pause_seconds_max)
-                    cause = without_counts(error)
-                    self._attempts[key] = _Attempt(trio.current_time() + pause, pause, cause)
+                    due_at = trio.current_time() + self._backoff.delay(attempt.failures + 1)
+                    self._attempts[key] = _Attempt(due_at, attempt.failures + 1, without_counts(error))
 
     def waiting_for(self, key: K, coordinator: Place) -> dict[str, str]:
         """The `LongOperation.waiting_for` of an operation."""

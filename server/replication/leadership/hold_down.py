@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from everwrite.util.backoff import Backoff
+
 __all__ = ["HoldDown"]
 
-HOLD_SECONDS: Final = 30.0
-HOLD_SECONDS_MAX: Final = 3600.0
+HOLD: Final = Backoff(30.0, 3600.0)
 
 
 class HoldDown:
@@ -19,7 +20,7 @@ class HoldDown:
 
     def __init__(self) -> None:
         self._until = -math.inf  # the end of the current or last hold-down
-        self._seconds = HOLD_SECONDS  # its length; reset after `HOLD_SECONDS_MAX` without a fault
+        self._relapses = 0  # reset after `HOLD.longest` without a fault
 
     def holds(self, now: float) -> bool:
         """Whether the node should avoid leading."""
@@ -28,7 +29,7 @@ class HoldDown:
     def extend(self, now: float) -> bool:
         """Restart the timer, because the fault is present. Returns whether a new hold-down begins."""
         if begins := not self.holds(now):
-            relapse = now - self._until < HOLD_SECONDS_MAX
-            self._seconds = min(2 * self._seconds, HOLD_SECONDS_MAX) if relapse else HOLD_SECONDS
-        self._until = now + self._seconds
+            relapse = now - self._until < HOLD.longest
+            self._relapses = self._relapses + 1 if relapse else 0
+        self._until = now + HOLD.delay(self._relapses)
         return begins

@@ -20,6 +20,7 @@ from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Route
+from everwrite.util.backoff import Backoff
 
 __all__ = ["Peer", "PeerAddress", "PeerTable", "Refusal", "called"]
 
@@ -152,7 +153,7 @@ class Peer:
 
     def backoff(self, settings: ReplicationSettings, rng: random.Random) -> float:
         """Seconds until the next dial: exponential with full jitter, above a floor that prevents busy loops."""
-        ceiling = min(settings.backoff_max, settings.backoff_min * 2.0 ** min(self.attempts, 32))
+        ceiling = Backoff(settings.backoff_min, settings.backoff_max).delay(self.attempts)
         self.attempts += 1
         return settings.backoff_min + rng.uniform(0.0, max(0.0, ceiling - settings.backoff_min))
 

@@ -20,6 +20,7 @@ import trio
 from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.requests.homes.broadcast import MOVES, Answers, Broadcast
 from everwrite.server.requests.homes.moves import Move
+from everwrite.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from everwrite.server.requests.homes.homes import Homes
@@ -31,7 +32,7 @@ logger = logging.getLogger("everwrite.homes")
 PATIENCE_SECONDS: Final = 3.0
 BUCKET_PATIENCE_SECONDS: Final = 5.0
 ASK_SECONDS: Final = 2.0
-ASK_SECONDS_MAX: Final = 16.0
+ASK_TIMEOUTS: Final = Backoff(ASK_SECONDS, 16.0)
 POLL_SECONDS: Final = 1.0
 POLL_SOON_SECONDS: Final = 0.05
 
@@ -66,8 +67,8 @@ class MoveSync:
         self._heard: set[str] = set()
         self._current: set[str] = set()
         self._asking: set[str] = set()
-        # By region that has not answered, its next timeout: repeated asks would add to an overload.
-        self._timeouts: dict[str, float] = {}
+        # Unanswered asks in a row, by region. The timeout grows, since repeated asks would add to an overload.
+        self._unanswered: dict[str, int] = {}
         # Whether this region's nodes were asked after all links had their chance to come up.
         self._asked_neighbours = False
         self._began = trio.current_time()
@@ -120,8 +121,9 @@ class MoveSync:
                 is_regional = any(not each.is_global for each in self._table.layout.instances)
                 if is_regional and self._table.awaits_confirmation():
                     await self._fetch_settings(relays, ASK_SECONDS / 2)
-                if await self.fetch(region, seconds := self._timeouts.pop(region, ASK_SECONDS)) is None:
-                    self._timeouts[region] = min(2 * seconds, ASK_SECONDS_MAX)
+                unanswered = self._unanswered.pop(region, 0)
+                if await self.fetch(region, ASK_TIMEOUTS.delay(unanswered)) is None:
+                    self._unanswered[region] = unanswered + 1
                 self._asked_neighbours |= dialled and region == self._broadcast.region
         except msgspec.MsgspecError as error:
             logger.warning("region %s sent malformed home moves: %s [event=illegal_message]", region, error)

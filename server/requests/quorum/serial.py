@@ -38,6 +38,7 @@ from everwrite.server.requests.rpc.region_calls import (
     required_regions,
 )
 from everwrite.server.requests.rpc.rpc import Server, no_answer
+from everwrite.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -50,8 +51,7 @@ logger = logging.getLogger("everwrite.serial")
 WINDOW_MS: Final = 800
 # Of the time that an operation may take, what goes by at most before it writes.
 WRITE_PART: Final = 0.75
-RETRY_SECONDS_MIN: Final = 0.002
-RETRY_SECONDS_MAX: Final = 0.1
+BACKOFF: Final = Backoff(0.002, 0.1)
 # How long a key counts as wanted by several regions, and how many are remembered.
 RIVALS_SECONDS: Final = 1.0
 RIVALS_MAX: Final = 10_000
@@ -277,7 +277,7 @@ class Serial:
                     continue
                 self.retries += 1
                 attempts += 1
-                await trio.sleep(self._chance() * min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN * 2**attempts))
+                await trio.sleep(self._chance() * BACKOFF.delay(attempts))
         finally:
             del self._queues[key]
 

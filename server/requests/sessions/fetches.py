@@ -23,6 +23,7 @@ from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.requests.quorum.repair_waits import read_repaired
 from everwrite.server.requests.rpc.region_calls import StatesReply
 from everwrite.server.requests.rpc.rpc import InTurn, NextCalls, Replies, Request, call_peers
+from everwrite.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -34,8 +35,7 @@ __all__ = ["Fetches"]
 
 # How many nodes are asked at first, and how long after that the next ones are; each time twice as much.
 NODES_FIRST: Final = 2
-PAUSE_SECONDS: Final = 0.05
-PAUSE_SECONDS_MAX: Final = 0.8
+BACKOFF: Final = Backoff(0.05, 0.8)
 # For a region to say whether it has a write.
 HELD_SECONDS: Final = 1.0
 
@@ -63,7 +63,7 @@ class _Waves:
     def __init__(self, nodes: Callable[[], list[str]]) -> None:
         self._nodes = nodes
         self._left: list[str] = []
-        self._size, self._pause, self._next_at = NODES_FIRST, PAUSE_SECONDS, -math.inf
+        self._size, self._rounds, self._next_at = NODES_FIRST, 0, -math.inf
 
     def step(self, replies: Replies[Any], now: float) -> NextCalls | None:
         if replies.answers:
@@ -73,7 +73,7 @@ class _Waves:
         if not self._left:
             self._left, self._size = self._nodes(), NODES_FIRST
         nodes, self._left, self._size = self._left[: self._size], self._left[self._size :], 2 * self._size
-        self._next_at, self._pause = now + self._pause, min(2 * self._pause, PAUSE_SECONDS_MAX)
+        self._next_at, self._rounds = now + BACKOFF.delay(self._rounds), self._rounds + 1
         return NextCalls([node for node in nodes if node not in replies.pending], self._next_at)
 
 

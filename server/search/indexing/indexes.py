@@ -22,6 +22,7 @@ from everwrite.server.search.indexing.subscriptions import Subscriptions
 from everwrite.server.search.schema.chinese import CHINESE, dictionary_version
 from everwrite.server.search.schema.definitions import Definition, parse_definition
 from everwrite.server.search.steps import Steps
+from everwrite.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from everwrite.crdt.key_map import KeyMap
@@ -32,8 +33,8 @@ __all__ = ["Entry", "Indexes"]
 logger = logging.getLogger("everwrite.search")
 
 READ_RETRY_SECONDS: Final = 1.0
-# After an index was unloaded, doubling from the first to the second.
-REBUILD_SECONDS: Final = (15.0, 600.0)
+# After an index was unloaded.
+REBUILD_BACKOFF: Final = Backoff(15.0, 600.0)
 STEPS_PER_MEASUREMENT: Final = 64
 CHANGES_PER_STEP: Final = 512
 # A dropped index of this many documents is kept up to date for so long, in case it is created again.
@@ -69,7 +70,7 @@ class Entry:
     size_bytes: int = 0
     unmeasured_steps: int = 0
     retry_at: float = 0.0
-    backoff_seconds: float = REBUILD_SECONDS[0]
+    rebuilds: int = 0  # since the index was last complete
     kept_until: float = math.inf
     checkpoint: str = ""
     moves: int = 0
@@ -352,7 +353,7 @@ class Indexes:
                         pending[entry] = None
                         return True
                 if entry.indexer and not optimize:
-                    entry.error, entry.backoff_seconds, entry.is_new = "", REBUILD_SECONDS[0], False
+                    entry.error, entry.rebuilds, entry.is_new = "", 0, False
                     self._unoptimized[entry] = None
             except EverwriteError as error:
                 entry.error, entry.retry_at = f"ERR {error}", self.clock() + READ_RETRY_SECONDS
@@ -438,8 +439,8 @@ class Indexes:
             return
         self._unload(entry, error)
         self._suspended.add(entry)
-        entry.retry_at, entry.is_new = self.clock() + entry.backoff_seconds, False
-        entry.backoff_seconds = min(2 * entry.backoff_seconds, REBUILD_SECONDS[1])
+        entry.retry_at, entry.is_new = self.clock() + REBUILD_BACKOFF.delay(entry.rebuilds), False
+        entry.rebuilds += 1
 
     def _unload(self, entry: Entry, error: str) -> None:
         if entry.indexer is not None:

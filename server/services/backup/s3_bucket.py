@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 from everwrite.errors import BackupError, ConfigError
 from everwrite.server.services.backup.s3_settings import read_s3_settings
+from everwrite.util.backoff import Backoff
 
 __all__ = ["S3Bucket"]
 
@@ -23,8 +24,7 @@ T = TypeVar("T")
 RETRY_SECONDS: Final = 240.0
 # An endpoint that has never answered is more likely mistyped than down.
 FIRST_CONTACT_SECONDS: Final = 5.0
-PAUSE_SECONDS_MIN: Final = 0.1
-PAUSE_SECONDS_MAX: Final = 10.0
+BACKOFF: Final = Backoff(0.1, 10.0)
 _TRANSIENT_STATUSES: Final = ("408", "429", "500", "502", "503", "504")
 _TRANSIENT_CODES: Final = ("RequestTimeout", "OperationAborted", "IncompleteBody", "SlowDown", "InternalError")
 _CHECKSUM_REQUIRED: Final = re.compile(r"content-?md5|x-amz-checksum", re.IGNORECASE)
@@ -60,7 +60,7 @@ class S3Bucket:
         self._store = self._retried("", self._connect)
         # Only obstore has a listing's continuation token, so it repeats a failed page first, for a moment.
         backoff = {
-            "init_backoff": timedelta(seconds=PAUSE_SECONDS_MIN),
+            "init_backoff": timedelta(seconds=BACKOFF.first),
             "max_backoff": timedelta(seconds=0.5),
             "base": 2,
         }
@@ -120,7 +120,7 @@ class S3Bucket:
         self._stopped.set()
 
     def _retried(self, name: str, request: Callable[[], T]) -> T:
-        started, pause, has_warned = time.monotonic(), PAUSE_SECONDS_MIN, False
+        started, retries = time.monotonic(), 0
         while True:
             try:
                 result = request()
@@ -132,12 +132,11 @@ class S3Bucket:
             text, elapsed = f"{self.url}/{name}: {cause}", time.monotonic() - started
             if elapsed >= limit:
                 raise BackupError(f"{text}; gave up after {elapsed:.0f} s" if limit else text)
-            if pause >= 8 * PAUSE_SECONDS_MIN and not has_warned:
-                has_warned = True
+            if retries == 3:
                 self._warn(f"{text}; retrying for up to {limit:.0f} s")
-            if self._stopped.wait(random.uniform(pause / 2, pause)):
+            if self._stopped.wait(BACKOFF.jittered(retries, random.Random())):
                 raise BackupError(text)
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+            retries += 1
 
     def _diagnose(self, error: str) -> tuple[str, float]:
         """The cause of an error of obstore, which has only a text, and the seconds for which it is retried."""

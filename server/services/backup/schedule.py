@@ -20,11 +20,11 @@ from everwrite.server.services.backup.locks import Lock, locked
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
 from everwrite.server.services.backup.retention import Retention, prune
+from everwrite.util.backoff import Backoff
 
 __all__ = ["BackupPlan", "Observer", "Outcome", "back_up", "keep_backing_up", "preview_retention"]
 
-RETRY_SECONDS: Final = 5.0
-RETRY_SECONDS_MAX: Final = 300.0
+BACKOFF: Final = Backoff(5.0, 300.0)
 # After so long without progress, a new backup moves the archive to nodes that answer.
 STALLED_SECONDS: Final = 30.0
 # While the logs stand still, the pauses between two archive records double up to this.
@@ -100,7 +100,7 @@ def keep_backing_up(
             else 0.0
         )
         archiver = None if plan.archive_seconds is None else _Archiver(nodes, repository, observer, entries)
-        full, retry_at, pause = plan.full, 0.0, RETRY_SECONDS
+        full, retry_at, retries = plan.full, 0.0, 0
         try:
             if archiver is not None:
                 archiver.start(plan.archive_seconds or 0)
@@ -112,16 +112,17 @@ def keep_backing_up(
                 try:
                     repository.prepare(nodes.layout().cluster)
                     taken = _back_up(nodes, repository, lock, plan, observer, archiver, full=full).backup
-                    interval = min(plan.every_seconds, RETRY_SECONDS_MAX if taken.is_unfilled else math.inf)
-                    due_at, full, pause = now + interval, False, RETRY_SECONDS
-                    retry_at = time.monotonic() + min(RETRY_SECONDS, plan.every_seconds) / 5
+                    interval = min(plan.every_seconds, BACKOFF.longest if taken.is_unfilled else math.inf)
+                    due_at, full, retries = now + interval, False, 0
+                    retry_at = time.monotonic() + min(BACKOFF.first, plan.every_seconds) / 5
                 except EverwriteError as error:
                     if isinstance(error, AuthenticationError) and not due_at:
                         raise
                     # Another incremental backup would share the damaged object.
                     full |= isinstance(error, CorruptionError)
+                    pause = BACKOFF.delay(retries)
                     observer.warning(f"the backup failed, and is retried in {pause:g} s: {error}")
-                    retry_at, pause = time.monotonic() + pause, min(2 * pause, RETRY_SECONDS_MAX)
+                    retry_at, retries = time.monotonic() + pause, retries + 1
         finally:
             repository.destination.stop_retrying()
             if archiver is not None:

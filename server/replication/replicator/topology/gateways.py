@@ -31,6 +31,7 @@ from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.wire.messages import Batch, Heartbeat, Hello, KeyState, Message, Route
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.topology.rests import Rests
+from everwrite.util.backoff import Backoff
 
 __all__ = ["STANDBY", "Gateways"]
 
@@ -41,8 +42,7 @@ BEHIND: Final = "!"
 NAMES_INTERVAL: Final = 0.2
 # A new view rearranges every link. With many peers, changes are gathered for so long. The time doubles while they keep
 # coming (flap damping): under overload, rerouting would otherwise cause the lag that causes more rerouting.
-PACE_SECONDS: Final = 0.25
-PACE_SECONDS_MAX: Final = 4.0
+PACE: Final = Backoff(0.25, 4.0)
 # The cause with which a node leaves a peer that another node of its region follows.
 STANDBY: Final = "standby"
 _NOBODY: Final[frozenset[str]] = frozenset()
@@ -103,7 +103,7 @@ class Gateways:
         self.lagging = False  # one of them may become or cease to be far behind within a second
         self._linked: set[str] = set()
         self._rests = rests
-        self._pace, self._paced_until = PACE_SECONDS, -math.inf
+        self._flaps, self._paced_until = 0, -math.inf
         self._news = False  # a heartbeat has told something new, or the log may have
         self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
         # The results of `_partitions` under the current `_kept_by`, by region, node and wanted partitions.
@@ -189,9 +189,9 @@ class Gateways:
         renewed = (stirred or brought != self._view.brought) and self._renew_view(brought)
         if renewed and self._peers.many:
             # Only under overload is damping worth a later failover.
-            flapping = self._rests.is_overloaded() and now < self._paced_until + self._pace
-            self._pace = min(2 * self._pace, PACE_SECONDS_MAX) if flapping else PACE_SECONDS
-            self._paced_until = now + self._pace
+            flapping = self._rests.is_overloaded() and now < self._paced_until + PACE.delay(self._flaps)
+            self._flaps = self._flaps + 1 if flapping else 0
+            self._paced_until = now + PACE.delay(self._flaps)
         return renewed or anew
 
     def next_time(self) -> float | None:

@@ -14,7 +14,7 @@ import pytest
 from everwrite.errors import ProtocolError
 from everwrite.server.common.placement.driver import LEAVING_PATIENCE_SECONDS, PATIENCE_SECONDS, Driver, Request
 from everwrite.server.common.placement.plan import Change, advance, retarget
-from everwrite.server.common.placement.register import RETRY_SECONDS_MAX, Register
+from everwrite.server.common.placement.register import BACKOFF, Register
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring
 
 NAMES = "abcde"
@@ -426,8 +426,8 @@ def test_it_tries_again_later_and_later_but_at_intervals_that_are_bounded() -> N
         assert not wire.sent
         wire.register.tick(at)
         times.append(at)
-    assert times[2] - times[1] < times[5] - times[4] <= RETRY_SECONDS_MAX * 1.5
-    assert times[-1] - times[-2] <= RETRY_SECONDS_MAX * 1.5
+    assert times[2] - times[1] < times[5] - times[4] <= BACKOFF.longest * 1.5
+    assert times[-1] - times[-2] <= BACKOFF.longest * 1.5
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc0", b"\x96\x01", b"\x93\x01\x02\x03", bytes(100)])

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from everwrite.server.replication.leadership.hold_down import HOLD_SECONDS
+from everwrite.server.replication.leadership.hold_down import HOLD
 from everwrite.server.replication.leadership.slow_disk import SUSTAINED_SECONDS, SlowDisk
 
 FAST, SLOW = 0.002, 0.3
@@ -28,7 +28,7 @@ def declining(latencies: Callable[[int], Sequence[float | None]], seconds: int =
 @pytest.mark.parametrize("others", [(FAST, FAST), (FAST, FAST, FAST, SLOW), (FAST, FAST, FAST, None)])
 def test_an_outlier_declines_until_its_hold_down_is_over(others) -> None:
     found = declining(lambda now: (SLOW if now <= 50 else FAST, *others))
-    assert found == list(range(int(SUSTAINED_SECONDS), 50 + int(HOLD_SECONDS)))
+    assert found == list(range(int(SUSTAINED_SECONDS), 50 + int(HOLD.first)))
 
 
 @pytest.mark.parametrize(

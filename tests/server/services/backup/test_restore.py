@@ -197,7 +197,7 @@ def test_any_archived_moment_can_be_restored_also_across_a_pause_of_the_archiver
 
 @pytest.mark.slow
 def test_the_archive_goes_on_with_a_new_backup_when_the_log_is_gone(ew, server, monkeypatch):
-    monkeypatch.setattr(schedule, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(schedule, "BACKOFF", schedule.BACKOFF._replace(first=0.01))
     ew.backup(server)
     server.redis.set("key", "value")
     server.node.store.compact()

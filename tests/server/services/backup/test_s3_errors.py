@@ -55,7 +55,7 @@ def s3(tmp_path, monkeypatch):
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
-    monkeypatch.setattr(s3_bucket, "PAUSE_SECONDS_MIN", 0.0001)
+    monkeypatch.setattr(s3_bucket, "BACKOFF", s3_bucket.BACKOFF._replace(first=0.0001))
     with HTTPServer((HOST, 0), Scripted) as server:
         server.socket, server.faults, server.signatures = tls.wrap_socket(server.socket, server_side=True), [], []
         server.names = []
