@@ -7,7 +7,6 @@ exchanging bytes (`Database.changes`, `Database.apply`). `Client` and `AsyncClie
 from typing import TYPE_CHECKING, Any
 
 from everwrite import _extensions as _extensions  # first: it makes the Cython modules importable
-from everwrite import _moved
 from everwrite.api.bloom_view import BloomFilter
 from everwrite.api.database import Counter, Database, MapView, SetView
 from everwrite.api.database import open_database as open
@@ -125,8 +124,6 @@ __all__ = [
     "sync",
 ]
 
-_moved.install()
-
 
 def __getattr__(name: str) -> Any:
     # Reconciliation needs numpy, which takes longer to import than everything else here.
@@ -139,4 +136,4 @@ def __getattr__(name: str) -> Any:
         from everwrite import client
 
         return getattr(client, name)
-    return _moved.submodule(__name__, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -129,12 +129,11 @@ class BaseClient(Calls[Mode]):
         )
         self._pools = PerProcess(Pool(self._settings, self._transport))
 
-    def __getstate__(self) -> Settings | tuple[Settings, bool]:
-        # Earlier releases write and read the bare settings.
-        return (self._settings, True) if self._pools.get().stays_home else self._settings
+    def __getstate__(self) -> tuple[Settings, bool]:
+        return self._settings, self._pools.get().stays_home
 
-    def __setstate__(self, state: Settings | tuple[Settings, bool]) -> None:
-        self._settings, stays_home = state if isinstance(state, tuple) else (state, False)
+    def __setstate__(self, state: tuple[Settings, bool]) -> None:
+        self._settings, stays_home = state
         self._pools = PerProcess(Pool(self._settings, self._transport))
         self.stay_home(stays_home)
 

@@ -102,10 +102,10 @@ def _lost_writes(run, place, values):
         yield "eviction keeps the limit", str(place), f"{size} bytes, with a limit of {CACHE_BYTES}"
 
     @cache
-    def unreplicated(of_buckets):
-        subjects = {(place.database, *filter(None, [place.region])), *[(0,)] * of_buckets}
-        text = "".join(run.cluster.tool("database", "unreplicated", *each, at=FIRST_REGION)[1] for each in subjects)
-        return re.sub(r"(?m)^base64:(\S+)", lambda key: copies.printable_start(base64.b64decode(key[1])), text)
+    def unreplicated():
+        text = run.cluster.tool("conflicts", "list", "--unreplicated", at=FIRST_REGION)[1]
+        set_aside = "\n".join(re.findall(r'(?m)^ +(?:"|base64:|its transactions).*', text))
+        return re.sub(r"(?m)^  base64:(\S+)", lambda key: copies.printable_start(base64.b64decode(key[1])), set_aside)
 
     for key, expectation, lane in run.ledger.violations(place, values):
         text = f"{key!r}: {shown(values.get(key))}, not {expectation}"
@@ -119,7 +119,7 @@ def _lost_writes(run, place, values):
             yield "a failover loses only recent writes", str(lane), text
         elif isinstance(expectation, Sum) and key in values and values[key].type != "string":
             yield "counters stay counters", str(lane), text
-        elif key not in values and copies.printable_start(key) not in unreplicated(lane.scope == "automatic bucket"):
+        elif key not in values and copies.printable_start(key) not in unreplicated():
             yield "unreachable data is reported", str(lane), text
         elif key in values and values[key].ttl_days == 0:
             yield "keys expire", str(lane), text

@@ -1,1 +1,1 @@
-"""Compatibility with released versions: public surface, stored data and rolling upgrades."""
+"""Compatibility with released versions: documented programs, stored data and rolling upgrades."""

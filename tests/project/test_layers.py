@@ -7,13 +7,12 @@ from collections import Counter
 
 import pytest
 
-from everwrite._moved import current_path
 from tests.project.sources import module_of, sources
 from tests.support import ROOT
 
 # Packages that are joined by `+` share a layer.
 ENGINE = (
-    "_units _extensions _moved errors util fs wal storage crdt keys+types replica bindings documents integrity feed "
+    "_units _extensions errors util fs wal storage crdt keys+types replica bindings documents integrity feed "
     "api tools reconcile"
 )
 SERVER = {
@@ -52,12 +51,6 @@ RANKS = {
 MODULES_PER_FOLDER_MAX = 40
 # `everwrite.Client` is a lazy re-export.
 EXCEPTIONS = {("everwrite", "everwrite.client")}
-# Packages that resolve old import paths as attributes.
-RESOLVING = {
-    "everwrite",
-    "everwrite.server",
-    *(f"everwrite.server.{name}" for name in ("commands", "requests", "services")),
-}
 FILES = sources(".py", ".pyi", ".pyx", ".pxd")
 MODULES = {module_of(path) for path in FILES}
 IMPORT = re.compile(r"^ *(?:from +([\w.]+) +)?c?import +(\([^)]*\)|.*)", re.MULTILINE)
@@ -70,7 +63,7 @@ def imported(text, package):
         for name in re.findall(r"([\w.*]+)(?: +as +\w+)?", names):
             parent = importlib.util.resolve_name(origin, package) if origin else name
             child = f"{parent}.{name}"
-            found.add(child if child in MODULES or (parent in RESOLVING and current_path(child)) else parent)
+            found.add(child if child in MODULES else parent)
     return {name for name in found if name.split(".")[0] == "everwrite"}
 
 
@@ -88,11 +81,6 @@ def test_imports_follow_the_layer_order():
         names = imported(path.read_text(encoding="utf-8"), module_of(path.with_name("__init__.py")))
         upward |= {(module, name) for name in names if rank(name) > own}
     assert upward == EXCEPTIONS
-
-
-def test_sources_import_no_old_paths():
-    names = {name for path in FILES for name in imported(path.read_text(encoding="utf-8"), "everwrite")}
-    assert not {name for name in names if current_path(name)}
 
 
 def test_no_folder_has_too_many_modules():
@@ -122,7 +110,7 @@ def test_every_form_of_import_is_seen(text):
 
 def test_subpackages_have_only_a_docstring():
     for path in FILES:
-        if path.stem == "__init__" and module_of(path) not in {"everwrite.client", *RESOLVING}:
+        if path.stem == "__init__" and module_of(path) not in {"everwrite", "everwrite.client"}:
             tree = ast.parse(path.read_text(encoding="utf-8"))
             assert ast.get_docstring(tree), path
             assert len(tree.body) == 1, path

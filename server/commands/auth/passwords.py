@@ -30,11 +30,11 @@ def derive(salt: bytes, digest: bytes) -> bytes:
     return hashlib.scrypt(digest, salt=salt, n=1 << 14, r=8, p=1, dklen=32)
 
 
-def read_password_file(path: Path, *, also_untrimmed: bool = False) -> list[bytes]:
+def read_password_file(path: Path) -> list[bytes]:
     """The passwords in a file, one per line. Raises `ConfigError` if there is none.
 
     Empty lines and comments (`# text`, but not `#text`) are skipped. Spaces around a password are trimmed with a
-    warning. `also_untrimmed` adds such a line as written, which is what `$(cat FILE)` and earlier releases send.
+    warning.
     """
     try:
         with path.open("rb") as file:
@@ -51,7 +51,6 @@ def read_password_file(path: Path, *, also_untrimmed: bool = False) -> list[byte
             passwords.append(password)
             if password != line:
                 _warn_of_spaces(path, number)
-                passwords += [line] * also_untrimmed
     if not passwords:
         raise ConfigError(f"the password file {path} is empty, or has only comments: write a password on a line")
     return passwords

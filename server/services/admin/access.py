@@ -139,7 +139,7 @@ class Access:
 
     def _load_passwords(self) -> None:
         variable = os.fsencode(os.environ.get(PASSWORD_VARIABLE, ""))
-        passwords = read_password_file(self._file, also_untrimmed=True) if self._file else filter(None, [variable])
+        passwords = read_password_file(self._file) if self._file else filter(None, [variable])
         self.directory.set_local_passwords(passwords)
 
     async def _apply_stored(self) -> None:

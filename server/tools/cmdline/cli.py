@@ -65,11 +65,9 @@ COMMANDS = {
     "erase": "data.erase:erase",
     "erasures": "data.erase:erasures",
     "export": "data.transfer:export",
-    "health": "health:health",
     "home": "home:home",
     "import": "data.transfer:import_",
     "kafka-sink": "data.kafka_sink:kafka_sink",
-    "lane": "lane:lane",
     "operations": "operations:operations",
     "ownership": "ownership:ownership",
     "preset": "preset:preset",
@@ -386,7 +384,6 @@ def certs_tokens(folder: Path) -> None:
 @folder_argument
 @click.option("--region", required=True, help="Region of the node.")
 @click.option("--name", help="Id of the node.  [default: <region>-0]")
-@click.option("--node", hidden=True, help="The released spelling of --name.")
 @click.option(
     "--host",
     "hosts",
@@ -395,9 +392,7 @@ def certs_tokens(folder: Path) -> None:
 )
 @click.option("--days", type=click.IntRange(1, 36500), default=825, show_default=True, help="Validity in days.")
 @force_option
-def certs_node(
-    folder: Path, region: str, name: str | None, node: str | None, hosts: tuple[str, ...], days: int, force: bool
-) -> None:
+def certs_node(folder: Path, region: str, name: str | None, hosts: tuple[str, ...], days: int, force: bool) -> None:
     """Issue a node's certificate.
 
     The certificate authority in DIR signs it. Writes NAME.pem and NAME.key to DIR.
@@ -405,7 +400,7 @@ def certs_node(
     from everwrite.server.common.settings.certs import DEFAULT_HOSTS, make_node
 
     made = make_node(
-        folder, region=region, node=name or node or f"{region}-0", hosts=hosts or DEFAULT_HOSTS, days=days, force=force
+        folder, region=region, node=name or f"{region}-0", hosts=hosts or DEFAULT_HOSTS, days=days, force=force
     )
     click.echo(made.cert)
     click.echo(made.key)

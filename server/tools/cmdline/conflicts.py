@@ -21,7 +21,7 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 from everwrite.errors import ConfigError, ServerError
-from everwrite.server.tools.cmdline.lane import expelled_options, recover
+from everwrite.server.tools.cmdline.support.expelled import expelled_options, recover
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, redis_client, tls_prefix
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option, refuse_options, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
@@ -48,14 +48,6 @@ WHOLE_KEY_RULES = {"replace": "a replacement", **dict.fromkeys(VOID_RULES, "a ne
 @click.group()
 def bucket() -> None:
     """Set conflict policies by key prefix."""
-
-
-@bucket.command("list", hidden=True)
-@node_option
-@output_option
-def show_buckets(address: str, output: str) -> None:
-    """Show the buckets that have a policy."""
-    _tell_buckets(call_node(address, "GET", "/v1/buckets"), output)
 
 
 @bucket.command("set")

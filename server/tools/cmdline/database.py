@@ -9,13 +9,12 @@ from typing import Any
 import click
 
 from everwrite.server.tools.cmdline.support.node_api import await_order, node_option
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
     yes_option,
 )
-from everwrite.server.tools.cmdline.support.unreplicated import show_set_aside
 from everwrite.util.quantities import plural
 
 __all__ = ["database"]
@@ -28,31 +27,9 @@ def instance_arguments(command: Callable[..., None]) -> Callable[..., None]:
     return click.argument("number", type=NUMBER)(click.argument("region")(node_option(output_option(command))))
 
 
-def sealed_arguments(command: Callable[..., None]) -> Callable[..., None]:
-    """As `instance_arguments`, but a database with a home needs no region."""
-    command = click.argument("region", required=False)(node_option(output_option(command)))
-    return click.argument("number", type=NUMBER)(command)
-
-
 @click.group()
 def database() -> None:
     """Take over a lost region's databases, and hand them back."""
-
-
-@database.command("list", hidden=True)
-@node_option
-@output_option
-def show(address: str, output: str) -> None:
-    """Show where each region's instance is served."""
-    from everwrite.server.tools.labs.view import columns
-
-    found = await_order(address, "GET", "/v1/databases")
-    if output == "json":
-        click.echo(json.dumps(found, indent=2))
-    elif not found:
-        click.echo("no database is regional: run `everwrite config set databases.1.scope=regional`")
-    else:
-        click.echo(columns([("database", "region", "served by", "sealed"), *map(_row, found)]))
 
 
 @database.command("take-over")
@@ -101,20 +78,11 @@ def hand_back(number: int, region: str, address: str, output: str, force: bool, 
     _tell_served(_post(address, "hand-back", **body), output)
 
 
-@database.command(hidden=True)
-@sealed_arguments
-def unreplicated(number: int, region: str | None, address: str, output: str) -> None:
-    """List the writes that a takeover has left out.
-
-    They arrive when the lost region returns. Give its name as REGION for a regional database, and none after the
-    failover or sealed move of a home; NUMBER 0 then means all buckets. Each line has a key, and its values or elements
-    that the takeover did not have. With --output json, each line is a JSON object.
-    """
-    show_set_aside(address, output, number, region)
-
-
 @database.command()
-@sealed_arguments
+@click.argument("number", type=NUMBER)
+@click.argument("region", required=False)
+@node_option
+@output_option
 @click.option("--force", is_flag=True, help="Also if more unreplicated writes may arrive.")
 def discard(number: int, region: str | None, address: str, output: str, force: bool) -> None:
     """Delete the writes that were set aside.
@@ -144,11 +112,3 @@ def _tell_served(found: Any, output: str) -> None:
         echo_line(f"no other copy was reachable, so late writes of {found['served_by']} may take effect", err=True)
     if found["sealed"]:
         echo_line("writes that had not replicated are kept: `everwrite conflicts list --unreplicated`")
-
-
-def _row(instance: Any) -> tuple[str, ...]:
-    served = instance["served_by"] or "any region"
-    served += f" as {instance['served_as']}" if instance["region"] not in (None, served) else ""
-    served += ", moving: writes wait" if instance["moving"] else ""
-    sealed = ", ".join(shown_time(each["at_ms"]) for each in instance["sealed"])
-    return str(instance["database"]), instance["region"] or "all", served, sealed or "-"

@@ -1,4 +1,4 @@
-"""`everwrite home`: see in which regions buckets are written, and move one."""
+"""`everwrite home`: set and move the home regions of buckets and databases."""
 
 from __future__ import annotations
 
@@ -24,14 +24,6 @@ _database_option = click.option("--database", is_flag=True, help="PREFIX is the 
 @click.group()
 def home() -> None:
     """Set and move the home regions of buckets and databases."""
-
-
-@home.command("list", hidden=True)
-@node_option
-@output_option
-def show(address: str, output: str) -> None:
-    """Show the buckets and databases that have a home region."""
-    _tell(call_node(address, "GET", "/v1/homes"), output)
 
 
 @home.command()

@@ -1,5 +1,4 @@
-"""`everwrite region`: see the regions, take one out of service or declare it failed, and give one up that is gone for
-good."""
+"""`everwrite region`: drain, fail, restore and expel regions, and verify that they have converged."""
 
 from __future__ import annotations
 
@@ -21,7 +20,6 @@ from everwrite.server.tools.cmdline.support.plans import (
     preview,
     yes_option,
 )
-from everwrite.server.tools.cmdline.support.unreplicated import show_outage
 from everwrite.util.quantities import plural
 
 __all__ = ["region"]
@@ -32,14 +30,6 @@ QUIET_SECONDS = 10.0  # before a verification shows its progress
 @click.group()
 def region() -> None:
     """Drain, fail over and expel regions."""
-
-
-@region.command("list", hidden=True)
-@node_option
-@output_option
-def show(address: str, output: str) -> None:
-    """List the regions, their nodes and connections."""
-    _tell(call_node(address, "GET", "/v1/regions"), output)
 
 
 @region.command()
@@ -155,25 +145,6 @@ def restore(name: str, address: str, output: str, force: bool, dry_run: bool) ->
     for each in regions:
         for warning in each.get("warnings", ()):
             echo_line(f"warning: {warning}", err=True)
-
-
-@region.command(hidden=True)
-@click.argument("name", metavar="REGION", required=False)
-@node_option
-@output_option
-def missed(name: str | None, address: str, output: str) -> None:
-    """List the writes that a failed region had not replicated.
-
-    They are known once the region has recovered and sent them.
-    """
-    found = [each for each in call_node(address, "GET", "/v1/regions/missed") if name in (None, each["region"])]
-    if output == "json":
-        click.echo(json.dumps(found, indent=2))
-        return
-    for each in found:
-        show_outage(each)
-    if not found:
-        echo_line(f"this node has not seen {name or 'any region'} fail")
 
 
 @region.command()

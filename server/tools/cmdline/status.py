@@ -19,7 +19,7 @@ from everwrite.server.tools.cmdline.support.node_api import call_node, node_opti
 from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
 
-__all__ = ["event_line", "status"]
+__all__ = ["status"]
 
 POLL_SECONDS: Final = 1.0
 EVENTS_SHOWN: Final = 10
@@ -112,7 +112,7 @@ def _watch(address: str, found: Any, ignored: tuple[str, ...]) -> None:
             continue
         at, current = shown_time(found["at_ms"]), problems_in(found)
         for line in (
-            *(event_line(each) for each in found["events"] if each not in events),
+            *(_event_line(each) for each in found["events"] if each not in events),
             *(f"{at} ended: {each.cause}" for key, each in problems.items() if key not in current),
             *(f"{at} {each}" for key, each in current.items() if key not in problems),
         ):
@@ -163,7 +163,7 @@ def _show(found: Any) -> None:
         click.echo()
     if events := [each for each in found.get("events", ()) if each["at_ms"] > found["at_ms"] - 1000 * EVENT_SECONDS]:
         for event in events[-EVENTS_SHOWN:]:
-            echo_line(event_line(event))
+            echo_line(_event_line(event))
         click.echo()
     for rule in found["residency"]["rules"] if found.get("residency") else ():
         echo_line(f"residency {'holds' if found['residency']['hold'] else 'is pending'}: {rule}")
@@ -196,7 +196,7 @@ def _time_left(seconds: float) -> str:
     return rough_duration(min(seconds, YEAR_SECONDS)) + (" or more" if seconds > YEAR_SECONDS else "")
 
 
-def event_line(event: Any) -> str:
+def _event_line(event: Any) -> str:
     """A change of a region's state, or the arrival of writes that it had not replicated."""
     why = "; ".join(event["reasons"]) or event["signal"]
     if "missed" in event:  # no change of its state

@@ -26,7 +26,7 @@ LOGIN_SECONDS = 3.0
 
 
 class _EitherAddress(NodeAddress):
-    """A node's HTTP address, or its Redis address, which is all that releases before 0.5 took here."""
+    """A node's HTTP address, or its Redis address, for a Redis port that a proxy maps to another."""
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
         if value.strip().lower().startswith(("redis://", "rediss://")):

@@ -94,7 +94,7 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
         old = new.rename(tmp_path / "expelled")
         lab.control("start", THIRD)
         eventually(lambda: lab.client(THIRD).get("last") == b"words", what="it has everything")
-        shown = json.loads(region(lab, "list", "--output=json"))
+        shown = json.loads(http_get(lab.port(FIRST, "http"), "/v1/regions")[1])
         assert {node["state"] for each in shown for node in each["nodes"]} == {"connected"}
         lab.client(THIRD).set("new", "words")
         eventually(lambda: clients[0].get("new") == b"words", what="the others follow it")
@@ -108,10 +108,11 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
         # What only the old store has is written anew.
         assert clients[0].get("alone") is None
         lab.control("kill", THIRD)
-        shown = everwrite("lane", str(old), f"--into={new}", cwd=lab.folder).stdout
+        stores = f"--expelled={old}", f"--into={new}"
+        shown = everwrite("conflicts", "list", *stores, cwd=lab.folder).stdout
         assert "alone: nothing -> 'nobody knows'\ncount: '2' -> '7'\n2 keys to write" in shown
-        assert "2 keys written" in everwrite("lane", str(old), f"--into={new}", "--replay", cwd=lab.folder).stdout
-        assert everwrite("lane", str(old), f"--into={new}", cwd=lab.folder).stdout.startswith("0 keys to write")
+        assert "2 keys written" in everwrite("conflicts", "restore", *stores, cwd=lab.folder).stdout
+        assert everwrite("conflicts", "list", *stores, cwd=lab.folder).stdout.startswith("0 keys to write")
         lab.control("start", THIRD)
         eventually(lambda: clients[1].get("alone") == b"nobody knows", what="it gets to all regions")
         assert clients[1].get("count") == b"7"
@@ -162,9 +163,10 @@ def test_a_region_that_shares_its_keys_out_gives_up_what_each_node_has(tmp_path:
             lambda: all(each["ring"]["filled"] == each["ring"]["held"] for each in there.statuses()), what="full"
         )
         into = [f"--into={folder}" for folder in there.stop().values()]
-        done = everwrite("lane", str(old[0]), *into, cwd=tmp_path, check=False)
+        done = everwrite("conflicts", "list", f"--expelled={old[0]}", *into, cwd=tmp_path, check=False)
         assert "name the directories of all its nodes" in done.stderr
-        written = everwrite("lane", *map(str, old), *into, "--replay", cwd=tmp_path).stdout
+        expelled = [f"--expelled={folder}" for folder in old]
+        written = everwrite("conflicts", "restore", *expelled, *into, cwd=tmp_path).stdout
         assert "key:0: '110' -> '111'\n" in written
         assert "40 keys written, 0 to resolve manually" in written
         there.start()

@@ -88,7 +88,7 @@ def test_a_hand_back_warns_before_it_deletes_its_keys(lab):
 
 def test_the_keys_that_it_kept_outlast_a_hand_back_and_can_become_global(lab):
     done(lab, "us-east", "take-over", database=0, alias=8)
-    eventually(lambda: "us-east as 8" in run(lab, "eu-west", "database", "list"))
+    eventually(lambda: "home us-east, as database 8" in run(lab, "eu-west", "ownership"))
     assert "may still have keys" in run(lab, "eu-west", "database", "hand-back", "0", "apac")
     eventually(lambda: not prefixes.set_scope(lab.port("us-east", "http"), "bull:", scope=None))
     eventually(lambda: lab.client("us-east").get("bull:job") == b"0")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 import urllib.error
 import urllib.request
@@ -421,7 +422,7 @@ def test_a_region_is_drained_without_losing_a_write(regions: tuple[Region, Regio
         with closing(away.nodes[0].client()) as client:
             assert client.execute_command("EW.BCOUNTER", "drained:stock", "MIN", 0, "ADD", 60)[0] == 60
         assert "writes in away are forwarded to home" in drain("home", "--dry-run")[1]
-        assert "drained to home" not in everwrite_command("region", "list", node, cwd=folder).stdout
+        assert "drained to home" not in everwrite_command("status", node, cwd=folder).stdout
         assert "away has no unreplicated writes" in drain("home")[1]
         before = dict(written)
         eventually(lambda: all(written[key] > before[key] for key in before), what="everybody goes on writing")
@@ -430,8 +431,8 @@ def test_a_region_is_drained_without_losing_a_write(regions: tuple[Region, Regio
         for writer in writers:
             writer.join()
     assert not failures
-    shown = everwrite_command("region", "list", node, cwd=folder).stdout
-    assert shown.count("drained to home") == 4
+    shown = everwrite_command("status", node, cwd=folder).stdout
+    assert re.search(r"(?m)^away +\w+, drained to home ", shown)
     for each in away.nodes:
         each.end()
     with closing(home.nodes[0].client()) as there:

@@ -190,7 +190,7 @@ def test_a_lost_region_is_drained_elsewhere_and_its_late_writes_stay_apart(lab: 
         "jobs": [{"value": {"text": "late"}}],
         "state": [{"name": {"text": '$["log"][1]'}, "value": {"text": '"late"'}}],
     }
-    assert '"jobs" (list): "late"\n' in run(lab, "apac", "database", "unreplicated", "1", "apac")
+    assert '"jobs" (list): "late"\n' in run(lab, "apac", "conflicts", "list", "--unreplicated")
 
     assert "still use database 1 of apac as database 9" in refusal(lab, "apac", "hand-back")
     drained = content(holder)
@@ -231,7 +231,7 @@ def test_a_takeover_has_what_any_survivor_had_and_can_move_on(tmp_path, opened: 
         assert holder.lpop("jobs") == b"seen by eu-west"
         holder.execute_command("WAIT", 1, 20_000)
     run(lab, "eu-west", "backup", "backups")
-    assert "us-east as 9" in run(lab, "eu-west", "database", "list")
+    assert "home us-east, as database 9" in run(lab, "eu-west", "ownership")
 
     # The holder is lost too, and with it the majority.
     lab.control("kill", "us-east")
@@ -323,8 +323,9 @@ def test_a_sharded_region_takes_over_and_pages_through_late_writes(tmp_path, ope
     restart(apac)
 
     def listed() -> list[tuple[str, str]]:
-        lines = command("database", "unreplicated", "1", "apac", "--output=json").stdout.splitlines()
-        return [(each["key"]["text"], each["elements"][0]["value"]["text"]) for each in map(json.loads, lines)]
+        lines = command("conflicts", "list", "--unreplicated", "--output=json").stdout.splitlines()
+        writes = [each for each in map(json.loads, lines) if each["kind"] == "set_aside"]
+        return [(each["key"]["text"], each["elements"][0]["value"]["text"]) for each in writes]
 
     eventually(lambda: listed() == sorted(late.items()))
     with api.client(db=9) as holder:

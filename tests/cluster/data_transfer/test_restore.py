@@ -46,9 +46,7 @@ def replace(region: Region) -> None:
     region.leave(old)
     change(first, f"--replace=local-2=local-3={HOST}:{joined.peer_port}")
     old.end()
-    [listed] = json.loads(
-        run_cli("region", "list", f"--node={HOST}:{first.http_port}", "--output=json", cwd=first.folder).stdout
-    )
+    [listed] = json.loads(http_get(first.http_port, "/v1/regions")[1])
     assert [each["node"] for each in listed["nodes"]] == ["local-0", "local-1", "local-3"]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -57,7 +58,7 @@ def test_a_region_that_is_killed_is_known_as_down_and_comes_back(tmp_path: Path)
         port = next(node["http_port"] for node in lab.status()["nodes"] if node["region"] == here)
 
         def states() -> dict[str, str]:
-            found = json.loads(everwrite("health", f"--node=127.0.0.1:{port}", "--output=json", cwd=tmp_path).stdout)
+            found = json.loads(everwrite("status", f"--node=127.0.0.1:{port}", "--output=json", cwd=tmp_path).stdout)
             return {each["region"]: each["state"] for each in found["regions"]}
 
         eventually(lambda: states() == dict.fromkeys(REGIONS, "healthy"), what="all have met")
@@ -65,8 +66,8 @@ def test_a_region_that_is_killed_is_known_as_down_and_comes_back(tmp_path: Path)
         eventually(lambda: states()[dead] == "unhealthy", what="it is known as down")
         lab.control("start", dead)
         eventually(lambda: states() == dict.fromkeys(REGIONS, "healthy"), seconds=60, what="it is back")
-        shown = everwrite("health", f"--node=127.0.0.1:{port}", cwd=tmp_path).stdout
-        assert [line.split()[3] for line in shown.splitlines() if f" {dead} is " in line] == ["is", "is", "is"]
+        shown = everwrite("status", f"--node=127.0.0.1:{port}", cwd=tmp_path).stdout
+        assert re.findall(rf"(?m)^\S+ \S+ {dead} is (\w+): ", shown) == ["unhealthy", "recovering", "healthy"]
         assert f"{dead} is unhealthy: " in shown
 
 

@@ -271,8 +271,8 @@ def test_late_writes_stay_apart_while_the_new_home_is_down(nodes: list[Node], li
     for region in "ca":
         eventually(lambda to=region: not run(c, "home", "move", "--database", 7, to, "--force", check=False).returncode)
     assert reply_of(a, "LPOP", "jobs", database=7) == b"first"
-    listed = run(c, "database", "unreplicated", 7).stdout
-    assert listed == '"jobs" (list): only removals\n  its transactions did take effect on "order" in database 0\n'
+    listed = run(c, "conflicts", "list", "--unreplicated").stdout.partition("discard 7`\n")[2]
+    assert listed == '  "jobs" (list): only removals\n    its transactions did take effect on "order" in database 0\n'
     b.start()
     eventually(lambda: content_at(b, 7) == content_at(a, 7), seconds=60)
 
@@ -313,8 +313,8 @@ def test_an_instance_is_handed_back_while_one_of_its_nodes_is_down(tmp_path: Pat
     eventually(
         lambda: not any(row["fenced"] for row in json.loads(run(b, "ownership", "--output=json").stdout)), seconds=60
     )
-    assert run(b, "database", "unreplicated", 1, "a").stdout == '"jobs" (list): "late"\n"lock" (string): "only here"\n'
-    assert 'discard 1 a`\n  "jobs" (list): "late"\n' in run(b, "conflicts", "list", "--unreplicated").stdout
+    listed = run(b, "conflicts", "list", "--unreplicated").stdout.partition("discard 1 a`\n")[2]
+    assert listed == '  "jobs" (list): "late"\n  "lock" (string): "only here"\n'
     assert "writes of a set aside at" in run(b, "ownership").stdout
     assert content_at(a, 1) == {b"jobs": ([b"first", b"second", b"third"], -1)}
     run(b, "region", "converged")

@@ -27,8 +27,12 @@ def region(lab: Lab, *arguments: str, at: str = FIRST, status: int = 0) -> str:
 
 def health(lab: Lab, at: str = FIRST) -> Any:
     """What a region knows of all."""
-    node = f"--node={HOST}:{lab.port(at, 'http')}"
-    return json.loads(everwrite("health", "--output=json", node, cwd=lab.folder).stdout)
+    return json.loads(http_get(lab.port(at, "http"), "/v1/health")[1])
+
+
+def unreplicated(lab: Lab, *options: str) -> str:
+    node = f"--node={HOST}:{lab.port(FIRST, 'http')}"
+    return everwrite("conflicts", "list", "--unreplicated", f"--region={THIRD}", node, *options, cwd=lab.folder).stdout
 
 
 def states(lab: Lab, of: str, *, at: tuple[str, ...] = REGIONS) -> set[str]:
@@ -102,7 +106,7 @@ def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> 
         here = lab.client(FIRST)
         lacking = [key for key in written if not here.exists(key)]
         assert lacking
-        assert "known when it recovers" in region(lab, "missed", THIRD)
+        assert "known when it recovers" in unreplicated(lab)
         [fallen] = [event for event in health(lab)["events"] if event["after"] == "unhealthy"]
         assert {each["node"] for each in fallen["lag"]} == {f"{FIRST}/{FIRST}-0", f"{SECOND}/{SECOND}-0"}
 
@@ -112,7 +116,7 @@ def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> 
         lab.heal()
 
         def complete() -> Any:
-            [found] = json.loads(region(lab, "missed", THIRD, "--output=json"))
+            found = json.loads(unreplicated(lab, "--output=json"))
             return found["state"] == "complete" and found
 
         found = eventually(complete, seconds=90, what="all of it has come")
@@ -121,4 +125,4 @@ def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> 
         assert [each["key"]["text"] for each in found["keys"]] == expected[:1000]
         assert (found["writes"], found["exact"]) == (len(expected), True)
         writes_have = plural(len(expected), "unreplicated write has", "unreplicated writes have")
-        assert f"{writes_have} now arrived" in region(lab, "missed", THIRD)
+        assert f"{writes_have} now arrived" in unreplicated(lab)

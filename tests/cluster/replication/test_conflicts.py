@@ -363,11 +363,16 @@ def test_a_policy_changes_while_everybody_writes(regions: Regions) -> None:
     for writer in writers:
         writer.start()
     try:
+
+        def policies() -> list[str]:
+            rows = json.loads(regions.command("ownership", "--output=json", node=2))
+            return [f"{row['prefix']} {row['policy']}" for row in rows]
+
         for policy in ("siblings", "lww", "custom", "siblings"):
             more = ["resolver=merging:union"] if policy == "custom" else []
             shown = regions.command("bucket", "set", "live:", f"policy={policy}", *more)
             assert re.search(rf"live: +{policy}", shown)
-            eventually(lambda policy=policy: re.search(rf"live: +{policy}", regions.command("bucket", "list", node=2)))
+            eventually(lambda policy=policy: f"live: {policy}" in policies())
         assert "isn't among those" in regions.command(
             "bucket", "set", "live:", "policy=custom", "resolver=os:system", check=False
         )

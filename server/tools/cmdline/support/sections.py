@@ -36,7 +36,7 @@ class SectionedGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write each section, with whole summaries."""
-        left = {name: command for name, command in self.commands.items() if not command.hidden}
+        left = dict(self.commands)
         width = max(map(len, left))
         for title, names in [*SECTIONS.items(), ("Other commands", " ".join(left))]:
             commands = [(name, left.pop(name)) for name in names.split() if name in left]

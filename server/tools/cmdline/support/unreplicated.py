@@ -14,7 +14,7 @@ from everwrite.server.tools.cmdline.support.node_api import await_order, call_no
 from everwrite.server.tools.cmdline.support.options import echo_line, shown_time
 from everwrite.util.quantities import plural
 
-__all__ = ["instance_name", "show_outage", "show_set_aside", "show_unreplicated"]
+__all__ = ["instance_name", "show_unreplicated"]
 
 KEYS_SHOWN: Final = 20
 
@@ -28,7 +28,7 @@ def show_unreplicated(address: str, output: str, *, region: str | None, prefix: 
         if output == "json":
             click.echo(json.dumps({"kind": "outage", **outage}))
         else:
-            show_outage(outage)
+            _show_outage(outage)
     count, away = 0, set[str]()
     for instance in await_order(address, "GET", "/v1/databases"):
         number, of = instance["database"], instance["region"]
@@ -41,22 +41,12 @@ def show_unreplicated(address: str, output: str, *, region: str | None, prefix: 
         for write in _set_aside(address, number, of, away):
             if write["written_by"] in writers and _has_prefix(write["key"], start):
                 count += 1
-                _show_write({"kind": "set_aside", "instance": of, **write}, number, output, indent="  ")
+                _show_write({"kind": "set_aside", "instance": of, **write}, number, output)
     more = f"; more may arrive from {', '.join(sorted(away))}" if away else ""
     echo_line(f"{plural(count, 'key')} with writes that were set aside{more}", err=True)
 
 
-def show_set_aside(address: str, output: str, number: int, region: str | None) -> None:
-    """Print the set-aside writes of one database, or of one region's instance of it."""
-    count, away = 0, set[str]()
-    for write in _set_aside(address, number, region, away):
-        count += 1
-        _show_write(write, number, output)
-    more = f"; more may arrive from {', '.join(sorted(away))}" if away else ""
-    echo_line(f"{plural(count, 'key')} with unreplicated writes{more}", err=True)
-
-
-def show_outage(found: Any) -> None:
+def _show_outage(found: Any) -> None:
     """Print an entry of /v1/regions/missed."""
     name, count, bound = found["region"], found["writes"], "" if found["exact"] else "at least "
     writes_have = bound + plural(count, "unreplicated write has", "unreplicated writes have")
@@ -92,14 +82,14 @@ def _set_aside(address: str, number: int, region: str | None, away: set[str]) ->
     away.update(page["unreachable"])
 
 
-def _show_write(write: Any, number: int, output: str, indent: str = "") -> None:
+def _show_write(write: Any, number: int, output: str) -> None:
     if output == "json":
         click.echo(json.dumps(write))
         return
     values = " ".join("=".join(map(_text, element.values())) for element in write["elements"]) or "only removals"
-    echo_line(f"{indent}{_text(write['key'])} ({write['type']}{_where(write, number)}): {values}")
+    echo_line(f"  {_text(write['key'])} ({write['type']}{_where(write, number)}): {values}")
     if applied := [_text(key["key"]) + _where(key, number) for key in write.get("applied_keys", ())]:
-        echo_line(f"{indent}  its transactions did take effect on {', '.join(applied)}")
+        echo_line(f"    its transactions did take effect on {', '.join(applied)}")
 
 
 def _has_prefix(key: Any, prefix: bytes) -> bool:

@@ -16,7 +16,8 @@ def test_comments_and_spaces_are_no_passwords(tmp_path, caplog):
     assert ("line 6" in caplog.text, "two words" in caplog.text) == (True, False)
     with running(tmp_path, password_file=path) as server, server.connect() as peer:
         assert peer.ask("AUTH", "# rotated 2026-12").startswith(b"-WRONGPASS")
-        assert {peer.ask("AUTH", each) for each in ("#s3cret", "two words", "two words \t")} == {b"+OK\r\n"}
+        assert {peer.ask("AUTH", each) for each in ("#s3cret", "two words")} == {b"+OK\r\n"}
+        assert peer.ask("AUTH", "two words \t").startswith(b"-WRONGPASS")
     for content, message in ((b"# to do\n", "only comments"), ("secret\r\n".encode("utf-16"), "UTF-16")):
         path.write_bytes(content)
         with pytest.raises(ConfigError, match=message):

@@ -476,17 +476,13 @@ def test_the_command_says_what_an_expelled_region_leaves_unwritten(
     answer_with(monkeypatch, lambda _, *asked: call(node, *filter(None, asked))[1])
     region_command.expel.main(["apac", "--dry-run"], standalone_mode=False)
     assert ("whose home it is: cart:" in capsys.readouterr().out, node.regions.expelled) == (True, [])
-    for name, said in (("list", False), ("expel", True)):
-        monkeypatch.setattr(sys, "argv", ["everwrite", "region", name, *(["apac"] if said else [])])
-        with pytest.raises(SystemExit):
-            cli.main()
-        lines = capsys.readouterr().out.splitlines()
-        hints = [
-            "cart: is written in apac, which is gone: `everwrite home move 'cart:' REGION`",
-            "eu is drained to apac, which is gone: `everwrite region restore eu`",
-        ]
-        assert [hint in lines for hint in hints] == [said, said]
-        assert any("loses its rights in bounded counters" in line for line in lines) == said
+    monkeypatch.setattr(sys, "argv", ["everwrite", "region", "expel", "apac"])
+    with pytest.raises(SystemExit):
+        cli.main()
+    lines = capsys.readouterr().out.splitlines()
+    assert "cart: is written in apac, which is gone: `everwrite home move 'cart:' REGION`" in lines
+    assert "eu is drained to apac, which is gone: `everwrite region restore eu`" in lines
+    assert any("loses its rights in bounded counters" in line for line in lines)
 
 
 def run_drain(answer: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Any:

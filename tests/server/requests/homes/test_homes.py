@@ -168,7 +168,6 @@ def test_http_moves_a_home() -> None:
 @pytest.mark.parametrize(
     ("arguments", "shown"),
     [
-        (["list"], "orders:  apac  2023-11-14 22:13:20.123+00:00"),
         (["move", "orders:", "us-east"], "orders:  us-east  2023-11-14 22:13:20.123+00:00"),
         (["move", "--database", "2", "us-east"], "database 2  us-east"),
         (["clear", "orders:", "--output=json"], '"region": null'),

@@ -260,7 +260,7 @@ def test_another_policy_is_tried_and_applied(
     assert run(monkeypatch, capsys, *replay, "--policy=newest")[0] == 2
     status, output = run(monkeypatch, capsys, *replay, "--policy=siblings", "--apply")
     assert (status, "price: has the policy siblings now" in output) == (0, True)
-    assert run(monkeypatch, capsys, "bucket", "list")[1].splitlines()[1].split() == ["price:", "siblings", "-"]
+    assert "bucket price: policy siblings" in run(monkeypatch, capsys, "ownership")[1]
     assert run(monkeypatch, capsys, "bucket", "set", "price:", "policy=custom", "resolver=shop.carts:merge")[0] == 0
     assert run(monkeypatch, capsys, "bucket", "set", "price:", "colour=red")[0] == 2
     assert run(monkeypatch, capsys, "bucket", "set", "price:", "policy=newest")[0] == 1

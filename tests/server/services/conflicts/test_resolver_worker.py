@@ -12,17 +12,9 @@ from everwrite.server.services.conflicts.resolvers import MEMORY_BYTES
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "package",
-    [
-        "everwrite.server",
-        "everwrite.server.services",
-        "everwrite.server.conflicts",
-        "everwrite.server.services.conflicts",
-    ],
-)
-def test_the_worker_starts_by_the_name_of_every_release(package: str) -> None:
-    """A node that was started before an upgrade of the package launches the worker by its old name."""
+def test_the_worker_starts_by_the_name_of_the_previous_release() -> None:
+    """A running node starts the worker by this name, also after the package was upgraded under it."""
+    package = "everwrite.server.services.conflicts"
     question = msgspec.msgpack.encode(Question("json:dumps", []))
     finished = subprocess.run(
         [sys.executable, "-W", "error", "-m", f"{package}.resolver_worker", str(MEMORY_BYTES)],

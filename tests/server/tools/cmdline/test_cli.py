@@ -87,7 +87,7 @@ def test_every_command_has_help(ew: Command, command: tuple[str, ...]) -> None:
 def test_help_imports_nothing_slow() -> None:
     for command in ("--help", "lab"):
         program = (
-            "import sys\nfrom everwrite.server import cli\n"
+            "import sys\nfrom everwrite.server.tools.cmdline import cli\n"
             f"try:\n cli.cli.main(['lab', '--help'] if {command!r} == 'lab' else ['--help'], standalone_mode=True)\n"
             "except SystemExit:\n pass\n"
             "slow = {'trio', 'rich', 'cryptography', 'starlette', 'msgspec', 'numpy'} & set(sys.modules)\n"
@@ -108,7 +108,7 @@ def test_a_node_imports_no_client_and_no_other_command() -> None:
     program = (
         "import sys, everwrite.server.tools.cmdline.cli, everwrite.server.runtime.node\n"
         f"assert not (loaded := {unused} & set(sys.modules)), loaded\n"
-        "assert everwrite.client.blocking.Client is everwrite.client.Client\n"
+        "assert everwrite.Client is sys.modules['everwrite.client.blocking'].Client\n"
         "assert not hasattr(everwrite.client, 'missing')"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
@@ -134,10 +134,9 @@ def test_the_main_settings_come_first(ew: Command) -> None:
     assert [each for each in MAIN_CLUSTER_SETTINGS + MAIN_NODE_SETTINGS if each not in text] == []
 
 
-@pytest.mark.parametrize("flag", ["--name", "--node"])
-def test_a_certificate_is_named(ew: Command, flag: str) -> None:
+def test_a_certificate_is_named(ew: Command) -> None:
     ew.output("certs", "init", "certs")
-    assert "eu-7.pem" in ew.output("certs", "node", "certs", "--region=eu", flag, "eu-7")
+    assert "eu-7.pem" in ew.output("certs", "node", "certs", "--region=eu", "--name=eu-7")
 
 
 def test_config_show_says_where_values_come_from(ew: Command, tmp_path: Path) -> None:
@@ -229,14 +228,15 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
         old.set(b"s").add(b"b", b"a")
         old.hyperloglog(b"seen").add(b"x")
         names = old.store_id, store.store_id
-    assert "which wasn't expelled" in ew.refusal(2, "lane", "old", "--into=store")
+    both = "--expelled=old", "--into=store"
+    assert "which wasn't expelled" in ew.refusal(2, "conflicts", "list", *both)
     with everwrite.open(ew.folder / "store") as store:
         expel(store, "apac", {names[0]: "apac-0"})
-    shown = [json.loads(line) for line in ew.output("lane", "old", "--into=store", "--output=json").splitlines()]
+    shown = [json.loads(line) for line in ew.output("conflicts", "list", *both, "--output=json").splitlines()]
     assert [(each["key"], each["then"]["value"]) for each in shown] == [("s", ["a", "b"]), ("seen", 1), ("\\xff", "\0")]
-    assert ew.output("lane", "old", "--into=store").endswith("2 keys to write with --replay, 1 to resolve manually\n")
-    both = "--expelled=old", "--into=store"
-    assert [*map(json.loads, ew.output("conflicts", "list", *both, "--output=json").splitlines())] == shown
+    assert ew.output("conflicts", "list", *both).endswith(
+        "2 keys to write with `everwrite conflicts restore`, 1 to resolve manually\n"
+    )
     assert "cannot be combined with --prefix" in ew.refusal(2, "conflicts", "list", *both, "--prefix=s")
     assert "give both" in ew.refusal(2, "conflicts", "restore", both[0])
     assert "cannot be combined with an argument" in ew.refusal(2, "conflicts", "restore", "ID", *both)
@@ -247,8 +247,8 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
         # As the node of a region with more nodes than replicas leaves it.
         entry = [1, 1, True, b"\xff\xf7", b"\xff\xf7", b"\0\0", b"\0\0"]
         store.system_set(b"filled/%012x" % names[1], msgspec.msgpack.encode(entry))
-    assert "store: 6 % of the keys are in none of these" in ew.refusal(2, "lane", "old", "--into=store")
-    assert "no store here" in ew.refusal(1, "lane", "nowhere", "--into=store")
+    assert "store: 6 % of the keys are in none of these" in ew.refusal(2, "conflicts", "list", *both)
+    assert "no store here" in ew.refusal(1, "conflicts", "list", "--expelled=nowhere", "--into=store")
 
 
 def test_the_lane_waits_for_what_others_may_still_send_of_a_node_that_has_left(ew: Command) -> None:
@@ -266,13 +266,13 @@ def test_the_lane_waits_for_what_others_may_still_send_of_a_node_that_has_left(e
         expel(store, "apac", {old.store_id: "apac-0"})
     ring = initial_ring("eu", [RingNode("eu-1")], 16, 1)
     RingFile(ew.folder / "store", "ring").save(encode_rings([ring]))
-    refusal = ew.refusal(2, "lane", "old", "--into=store", "--replay")
+    refusal = ew.refusal(2, "conflicts", "restore", "--expelled=old", "--into=store")
     assert "that of eu/eu-3, which has left its region or was replaced" in refusal
     assert "add --incomplete if no node has them" in refusal
     with everwrite.open(ew.folder / "gone") as gone, everwrite.open(ew.folder / "store") as store:
         assert b"k" not in store
         everwrite.sync(gone, store)
-    assert ew.output("lane", "old", "--into=store", "--replay").startswith("0 keys written")
+    assert ew.output("conflicts", "restore", "--expelled=old", "--into=store").startswith("0 keys written")
     with everwrite.open(ew.folder / "store") as store:
         assert store[b"k"] == b"2"
 

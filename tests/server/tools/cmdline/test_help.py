@@ -1,12 +1,9 @@
 """`--help` of every command group."""
 
-import re
-
 import click
 from click.testing import CliRunner
 
 from everwrite.server.tools.cmdline.cli import cli
-from tests.support import ROOT
 
 
 def groups(group, path=()):
@@ -57,12 +54,5 @@ def test_node_is_an_http_address_everywhere():
         assert "HTTP" in option.help, name
 
 
-def test_the_reference_maps_every_hidden_command_and_no_message_names_one():
-    hidden = [name for name, command in commands().items() if command.hidden]
-    older = (ROOT / "docs/reference/cli.md").read_text().partition("## Older names")[2].partition("\n## ")[0]
-    assert {"health", "region list", "home list", "database unreplicated", "lane"} < {*hidden}
-    assert [name for name in hidden if f"`{name}`" not in older] == []
-    named = re.compile(rf"everwrite ({'|'.join(hidden)})\b")
-    # The first line of a module may name its own command.
-    sources = {path: path.read_text().partition("\n")[2] for path in ROOT.glob("server/**/*.py")}
-    assert [path.name for path, text in sources.items() if named.search(text)] == []
+def test_no_command_is_hidden():
+    assert [name for name, command in commands().items() if command.hidden] == []

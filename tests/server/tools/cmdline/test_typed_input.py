@@ -116,7 +116,7 @@ def test_kubernetes_links_are_ignored_and_a_guessed_port_is_reported(run: Run, m
     ],
 )
 def test_a_wrong_node_url_is_a_usage_error(run: Run, address: str, message: str) -> None:
-    status, text = run("health", "--node", address)
+    status, text = run("status", "--node", address)
     assert (status, message in text, "secret" in text) == (2, True, False)
 
 
@@ -152,6 +152,6 @@ def test_prefixes_and_reasons_are_printed_escaped(run: Run, node: Node) -> None:
         assert ESCAPED in output(*words)
     assert ESCAPED in output("bucket", "set", HOSTILE, "policy=custom")
     assert "counts as unhealthy" in output("region", "fail", "local", "--force", "--reason", HOSTILE)
-    eventually(lambda: ESCAPED in output("health"))
-    assert "\\u001b" in output("bucket", "list", "--output", "JSON")
+    eventually(lambda: ESCAPED in output("status"))
+    assert "\\u001b" in output("ownership", "--output", "JSON")
     assert "\x1b" not in node.background.output()

@@ -1,71 +1,21 @@
-"""The command lines of every release still parse, and give their result without the flags of later releases."""
+"""What the commands that can delete or evict keys refuse, and what they only warn of."""
 
 import json
 import os
 import shlex
 
-import click
 import pytest
 import redis
 
-from everwrite.errors import ConfigError
-from everwrite.server.common.settings.global_settings import parse_pairs
 from everwrite.server.control.erasure import agent
 from everwrite.server.services.inspection import cluster_checks
-from everwrite.server.tools.cmdline.cli import cli
-from tests.compat.invocations import commands_in, recorded
-from tests.compat.releases import RELEASES
 from tests.server.services.backup.conftest import serving
 from tests.server.tools.cmdline.test_cli import Command
 from tests.support import eventually
 
-RECORDED = recorded()
 KEYS = 100
 # Holds about half of the keys.
 CACHE = "config set memory.maxmemory=50kb memory.maxmemory-policy=allkeys-lru"
-
-
-def parse(words):
-    """Parse a command's arguments without running it. Raises click.UsageError or ConfigError."""
-    command, parent = cli, None
-    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
-        parent = click.Context(command, parent)
-        _, command, words = command.resolve_command(parent, words)
-    context = command.make_context(command.name, words, parent)
-    if context.command is cli.commands["config"].commands["set"]:
-        parse_pairs(context.params["pairs"])
-
-
-def test_every_release_has_a_list():
-    assert RELEASES.keys() <= {release for release, lines in RECORDED.items() if lines}
-
-
-@pytest.mark.parametrize("release", RECORDED)
-def test_documented_commands_parse(release):
-    failures = []
-    for line in RECORDED[release]:
-        try:
-            parse(shlex.split(line))
-        except (click.UsageError, ConfigError) as error:
-            failures.append(f"everwrite {line}: {error}")
-    assert not failures, "\n".join(failures)
-
-
-@pytest.mark.parametrize(
-    "line", ["gone", "lab gone", "status --gone", "restore", "status --wait=soon", "config set a=b"]
-)
-def test_an_incompatible_command_does_not_parse(line):
-    with pytest.raises((click.UsageError, ConfigError)):
-        parse(line.split())
-
-
-def test_commands_are_found_in_blocks_and_text():
-    page = (
-        "Run `everwrite status`, or `everwrite status\n--wait 1h`.\n"
-        "```console\n$ A=b .venv/bin/everwrite lab \\\n--nodes 3 | less\neverwrite 0.5\n```\n"
-        "```sh\ncd a && everwrite repair  # why\n```\n```python\neverwrite = 1\n```\n"
-    )
-    assert [" ".join(each.split()) for each in commands_in(page)] == ["lab --nodes 3", "repair", "status --wait 1h"]
 
 
 class Operator(Command):
@@ -223,20 +173,8 @@ def test_a_strict_check_passes_without_a_first_backup(tmp_path, monkeypatch, cap
 
 
 @pytest.mark.slow
-def test_older_names_and_addresses_give_their_results(operator):
-    operator.must("bucket set cart: policy=siblings --node NODE")
-    assert "siblings" in operator.must("bucket list --node NODE")
-    operator.must("bucket clear cart: --node NODE")
-    for line in "health", "region list":
-        assert "local" in operator.must(f"{line} --node NODE")
-    for line in "home list", "database list":
-        assert json.loads(operator.must(f"{line} --node NODE --output json")) == []
-    operator.redis.set("price:1", "10")
-    assert json.loads(operator.must("why price:1 --node NODE"))["key"] == {"text": "price:1"}
+def test_users_are_managed_through_the_redis_address(operator):
     operator.must("user set shop on nopass ~shop:* +get --node REDIS")
     assert "shop" in operator.must("user list --node redis://REDIS")
     with redis.Redis(port=operator.server.node.ports["redis"], username="shop", password="any") as shop:
         assert shop.get("shop:1") is None
-    operator.must("certs init certs --cluster shop")
-    operator.must("certs node certs --region us-east --node us-east-7 --host us-east.db.example")
-    assert (operator.folder / "certs" / "us-east-7.pem").is_file()

@@ -1,4 +1,4 @@
-"""The unreplicated writes of an expelled region: `conflicts list --expelled`, and its released name `lane`."""
+"""The unreplicated writes of an expelled region, for `conflicts list` and `conflicts restore` with `--expelled`."""
 
 from __future__ import annotations
 
@@ -10,47 +10,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import echo_line
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.tools.lane import Addition, Part, Shown
 
-__all__ = ["expelled_options", "lane", "recover"]
+__all__ = ["expelled_options", "recover"]
 
 _SHOWN_CHARACTERS: Final = 40
-
-
-@click.command(hidden=True)
-@click.argument("expelled", metavar="EXPELLED...", type=click.Path(path_type=Path), nargs=-1, required=True)
-@click.option(
-    "--into",
-    "into",
-    metavar="STORE",
-    type=click.Path(path_type=Path),
-    required=True,
-    multiple=True,
-    help="Data directory of an up-to-date node; for a sharded region, repeat it for every node.",
-)
-@click.option("--replay", is_flag=True, help="Write the keys to STORE; otherwise it is not changed.")
-@click.option("--incomplete", is_flag=True, help="Continue despite missing directories or updates.")
-@output_option
-def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incomplete: bool, output: str) -> None:
-    """Recover unreplicated writes of an expelled region.
-
-    EXPELLED are the data directories of all nodes of the expelled region. STORE is that of any other node, or of a new
-    node of the region that has caught up. All these nodes must be stopped. For each key, shows its value in STORE, and
-    the value that it would have if the writes had been replicated. With --replay that value is written to STORE as a
-    new write, which replicates when its node starts. Later writes win over older ones, and deletes are not undone.
-
-    In a sharded region each node has a part of the keys: give --into for every node.
-
-    --incomplete continues although directories, and so some keys, are missing, and although STORE lacks updates of a
-    node that was removed or replaced. Use it only if no other node has those updates: they are replayed as new writes,
-    and would win over later ones.
-    """
-    recover(expelled, into, output, replay=replay, incomplete=incomplete, how="--replay")
 
 
 def expelled_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -70,19 +39,8 @@ def expelled_options(command: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
-def recover(
-    expelled: Sequence[Path],
-    into: Sequence[Path],
-    output: str,
-    *,
-    replay: bool,
-    incomplete: bool,
-    how: str = "`everwrite conflicts restore`",
-) -> None:
-    """Print the writes that only the stores in `expelled` have, and with `replay` write them to those in `into`.
-
-    `how` names the way to replay them, for messages.
-    """
+def recover(expelled: Sequence[Path], into: Sequence[Path], output: str, *, replay: bool, incomplete: bool) -> None:
+    """Print the writes that only the stores in `expelled` have, and with `replay` write them to those in `into`."""
     if not (expelled and into):
         raise click.UsageError("give both --expelled and --into")
     import everwrite
@@ -95,8 +53,8 @@ def recover(
         stores = [stack.enter_context(everwrite.open(path, create=False)) for path in into]
         if replay and any(plan_in(store).active for store in (*others, *stores)):
             raise click.ClickException(
-                f"{how} records key names in all regions, which would break the cluster's residency rules: list the "
-                "keys without it, and write them with a client"
+                "a restore records key names in all regions, which would break the cluster's residency rules: show the "
+                "keys with `everwrite conflicts list`, and write them with a client"
             )
         for path, store in zip(into, stores, strict=True):
             _check_caught_up(others, store, path, incomplete=incomplete)
@@ -110,9 +68,8 @@ def recover(
             echo_line(_line(addition))
             written += not addition.by_hand
             left += bool(addition.by_hand)
-    click.echo(
-        f"{plural(written, 'key')} {'written' if replay else f'to write with {how}'}, {left} to resolve manually"
-    )
+    state = "written" if replay else "to write with `everwrite conflicts restore`"
+    click.echo(f"{plural(written, 'key')} {state}, {left} to resolve manually")
 
 
 def _parts(stores: Sequence[Database]) -> list[Part]:
