@@ -18,7 +18,7 @@ from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.planning.sizes import Size, Sizes, bytes_text, total
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules, Range
 from everwrite.server.common.settings.global_settings import Value, differences, regional_in, regional_prefixes
-from everwrite.server.common.settings.memory_settings import MemoryLimit, limit_path, limits_in
+from everwrite.server.common.settings.memory_settings import MemoryLimit, limit_path
 from everwrite.server.common.settings.residency_settings import is_residency, rules_in
 from everwrite.server.common.util.refusal_texts import RefusalText
 
@@ -159,13 +159,10 @@ class Draft:
             size = _size_in(hazard.regions, hazard.keys, sizes)
             if refusal := hazard.if_unknown if size is None else size.keys and hazard.refusal:
                 refusals.append(refusal)
-        warnings = []
-        for effect, text, is_requested in self._evictions(sizes):
+        for effect, refusal in self._evictions(sizes):
             effects.append(effect)
-            if is_requested:
-                warnings.append(text)
-            else:
-                refusals.append(Refusal(text, forceable=True))
+            refusals.append(refusal)
+        warnings = []
         for prefix, restricts in self._patterns().items():
             text = f"the prefix {prefix} is literal text, not a pattern: leave out the *"
             found = (_size_in(each.stored_in, each, sizes) for each in self._starred.get(prefix, ()))
@@ -251,19 +248,7 @@ class Draft:
             for old, members in self._old_pools.items()
         )
 
-    def _requested_limits(self) -> set[MemoryLimit]:
-        """The limits whose size or policy the change sets. Evicting down to them is its purpose."""
-        before, after = self._before.state.settings, self._after.state.settings
-        shared, own = limits_in(after)
-        return {
-            limit
-            for number, limit in [(None, shared), *own.items()]
-            for path in (limit_path(number), limit_path(number, "maxmemory-policy"))
-            if path in after and after[path] != before.get(path)
-        }
-
-    def _evictions(self, sizes: Sizes) -> Iterator[tuple[Effect, str, bool]]:
-        """For each exceeded limit: the effect, its cause, and whether the change sets that limit."""
+    def _evictions(self, sizes: Sizes) -> Iterator[tuple[Effect, Refusal]]:
         full = defaultdict[tuple[int | None, MemoryLimit], dict[str, Size]](dict)
         for pool, ranges in self._new_pools.items():
             used = {each: size for each in ranges if (size := _size_in(each.stored_in, each, sizes)) and size.keys}
@@ -276,15 +261,13 @@ class Draft:
             text = "evicted" + ", if they have a TTL" * limit.is_volatile
             cause = (
                 f"{', '.join(regions)} would have {size} under {limit_text(number, limit)}, which evicts up to "
-                f"{bytes_text(excess)}"
+                f"{bytes_text(excess)}: raise {limit_path(number)}, or add --force"
             )
             step, evicted = (
                 PlannedEffect("evict", text, regions, irreversible=True),
                 Size(-(-excess * size.keys // size.bytes), excess),
             )
-            is_requested = limit in self._requested_limits()
-            cause += "" if is_requested else f": raise {limit_path(number)}, or add --force"
-            yield _effect(step, f"keys above {limit_path(number)}", evicted), cause, is_requested
+            yield _effect(step, f"keys above {limit_path(number)}", evicted), Refusal(cause, forceable=True)
 
     # -- likely mistakes
 

@@ -123,18 +123,19 @@ class Capacity:
 
     Attributes:
         limits: By database, as of the last look. Databases without a limit are absent.
+        is_blind: Whether the node refuses INFO, so that no limit is known.
         is_tight: Whether `shortage` has found that a limit or a disk may be reached.
     """
 
     def __init__(self, send: Send, warn: Callable[[str], object]) -> None:
         self._send, self._warn = send, warn
-        self.is_tight = False
+        self.is_blind = self.is_tight = False
         self.limits = self._read_limits()
 
     def shortage(self, load: Load, *, allow_eviction: bool) -> str:
-        """Why the cluster would refuse a part of a load, for an error; empty if it would not.
+        """Why a load does not fit, for an error; empty if it does. It is read only if it may not fit.
 
-        Warns if it would evict keys, unless `allow_eviction`. The load is read only if it may not fit.
+        With `allow_eviction`, the limits that evict keys are not checked.
         """
         limits = {number: each for number, each in self.limits.items() if not (each.evicts and allow_eviction)}
         bytes_max = EXPANSION_MAX * (float("inf") if load.source_bytes is None else load.source_bytes)
@@ -156,14 +157,12 @@ class Capacity:
             if limit.is_volatile and load.existing != "flush" and unevictable <= limit.size < unevictable + limit.used:
                 unevictable += sum(map(self._scan_bytes_without_ttl, numbers))
             evicts = limit.evicts and unevictable <= limit.size
-            text = (
+            return (
                 f"the cluster would hold about {needed:,} bytes, but its {limit.setting} is {limit.size:,}, so it "
-                f"{'evicts keys' if evicts else 'would refuse writes'}. To keep all keys, first run `everwrite config "
-                f"set {limit_path(limit.database)}={needed * 11 // 10 // (1 << 20) + 1}mb`"
+                f"would {'evict keys' if evicts else 'refuse writes'}. First run `everwrite config set "
+                f"{limit_path(limit.database)}={needed * 11 // 10 // (1 << 20) + 1}mb`"
+                f"{'; for a cache, add --allow-eviction' if evicts else ''}"
             )
-            if not evicts:
-                return text
-            self._warn(text)
         for disk in disks:
             needed = int(disk.share * kept * growth.stored_ratio)
             if needed > (room := disk.headroom_bytes + disk.used_bytes * (load.existing == "flush")):
@@ -264,7 +263,8 @@ class Capacity:
     def _read_limits(self) -> dict[int, Limit]:
         while (fields := self.info(b"memory", b"stats")).get("maxmemory_counting") == "1":
             time.sleep(POLL_SECONDS)
-        if not fields:
+        self.is_blind = not fields
+        if self.is_blind:
             self._warn("the cluster's maxmemory and disks cannot be checked without +info, so it may evict keys")
         limits = {}
         for number in range(DATABASES):

@@ -87,11 +87,11 @@ def plan_settings(
     return plan
 
 
-def add_settings(changes: Settings, nodes: Nodes) -> list[str]:
+def add_settings(changes: Settings, nodes: Nodes, *, force: bool = False) -> list[str]:
     """Set cluster-wide settings, and return their paths. Raises `BackupError` if they are refused."""
     if changes:
         try:
-            nodes.fetch("POST", "/v1/config", json.dumps({"changes": changes}).encode())
+            nodes.fetch("POST", "/v1/config", json.dumps({"changes": changes, "force": force}).encode())
         except ServerError as error:
             raise BackupError(f"the backup's settings were refused: {error}; --no-config skips them") from None
     return sorted(changes)

@@ -25,6 +25,7 @@ from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules
 from everwrite.server.common.settings.global_settings import regional_prefixes
 from everwrite.server.common.settings.instance_settings import instances_in
+from everwrite.server.common.settings.memory_settings import limits_in
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import newest_in
 from everwrite.server.services.backup.capacity import Capacity
@@ -250,7 +251,7 @@ class Restore:
     allow_empty: bool = False
     # The operator has chosen the scope's region, so the backup must know it.
     needs_region: bool = False
-    # Do not warn of evictions.
+    # Succeed although keys are evicted.
     allow_eviction: bool = False
     # Whether the cluster may have been changed, also after an exception.
     started: bool = False
@@ -288,9 +289,8 @@ class Restore:
                 "restored. Choose --existing keep (add the missing keys), overwrite (also write those that exist), or "
                 "replace (also delete those that the backup lacks)"
             )
-        config = self.config
+        config, whole = self.config, not self.scope.prefix and len(self.scope.databases) == DATABASES
         if config is None:
-            whole = not self.scope.prefix and len(self.scope.databases) == DATABASES
             config = whole and not is_source(target, [self.entry])
         keepers = regional_prefixes(nodes.settings()).values()
         result = Result(writer.counts, lagging=lagging)
@@ -318,6 +318,11 @@ class Restore:
             self._check_scopes(image, nodes, adds_settings=config)
             residency.check(image, self.scope, spared, keeps_rules=self.config is not False)
             capacity = Capacity(partial(_send, lambda each: sender_of(client_of(each))), result.warnings.append)
+            if capacity.is_blind and not self.allow_eviction and _has_evicting_limit(nodes):
+                raise BackupError(
+                    "nothing was restored: the cluster may evict keys, and its maxmemory cannot be checked, because "
+                    "the user may not run INFO. Give the user +info, or add --allow-eviction"
+                )
             if shortage := capacity.shortage(writer.load(image, self.existing), allow_eviction=self.allow_eviction):
                 raise BackupError(f"nothing was restored: {shortage}")
             indexes = IndexClient(partial(_send, operation.writer_of), is_everwrite=True)
@@ -334,7 +339,7 @@ class Restore:
             result.settings = add_settings(settings.first, nodes)
             self.started = download.resumable = True
             try:
-                self._write(image, writer, capacity, target, result.warnings)
+                self._write(image, writer, capacity, target)
             except (KeyboardInterrupt, EverwriteError):
                 new = set[Order]()
                 with suppress(EverwriteError):  # the first failure is the one to report
@@ -350,7 +355,8 @@ class Restore:
                 result.warnings += filter(None, texts)
             if config:
                 run_retried(operation.writer_of(0), [(b"PING",)])  # the fence does not cover requests by HTTP
-                result.settings = sorted([*result.settings, *add_settings(settings.limits, nodes)])
+                # A whole cluster has only the backup's keys now, and a full cache gets its own limit back.
+                result.settings = sorted([*result.settings, *add_settings(settings.limits, nodes, force=whole)])
                 result.homes = add_homes(image, nodes, target, result.warnings.append)
                 result.scripts = add_scripts(image, client_of(0), operation.writer_of(0))
                 registered.close()  # the users may end this login
@@ -358,22 +364,25 @@ class Restore:
             _check_not_erased(new, image, writer)
         return result
 
-    def _write(self, image: Image, writer: KeyWriter, capacity: Capacity, target: Layout, warnings: list[str]) -> None:
+    def _write(self, image: Image, writer: KeyWriter, capacity: Capacity, target: Layout) -> None:
         if self.existing == "replace" and capacity.is_tight:
             writer.delete_others(image)  # they would take the room of restored keys
         writer.write(image, self.existing)
         if self.existing == "replace":
             writer.delete_others(image)
         if (exceeded := capacity.settle(self.scope.databases)) and not self.allow_eviction:
-            warnings.append(f"the cluster is still above its {exceeded.setting}, so it may evict more keys")
+            raise BackupError(
+                f"the cluster is still above its {exceeded.setting}, so it may evict keys: raise it, or accept that "
+                "with --allow-eviction"
+            )
         risen, is_sharded = capacity.look(), len(target.holdings.get(target.node, ())) < 1 << target.bits
         # Without evictions, a missing key is one that a client has deleted.
         suspects = [number for number in capacity.evicting(self.scope.databases) if number in risen or is_sharded]
         writer.counts.evicted = evicted = sum(writer.count_missing(image, number) for number in suspects)
         if evicted and not self.allow_eviction:
-            warnings.append(
-                f"the cluster has evicted or deleted {plural(evicted, 'restored key')}: to keep all keys, raise its "
-                "maxmemory and repeat the restore with --existing keep"
+            raise BackupError(
+                f"the cluster has evicted or deleted {plural(evicted, 'restored key')}: raise its maxmemory and repeat "
+                "the restore with --existing keep, or accept that with --allow-eviction"
             )
 
     def _other_regions(self, image: Image) -> dict[int, list[str]]:
@@ -397,6 +406,11 @@ class Restore:
                         f"{what} is regional in the backup and global in the cluster, so nothing was restored: "
                         f"run `everwrite config set {path}=regional`, or choose other {others}"
                     )
+
+
+def _has_evicting_limit(nodes: Nodes) -> bool:
+    shared, own = limits_in(nodes.settings())
+    return any(limit.size and limit.evicts for limit in (shared, *own.values()))
 
 
 def _send(send_to: Callable[[int], Send], commands: Sequence[tuple[bytes, ...]], database: int | None) -> list[Any]:

@@ -320,7 +320,7 @@ def backup(
     "has, or also delete those that it lacks.",
 )  # fmt: skip
 @click.option("--allow-empty", is_flag=True, help="Let --existing replace delete keys although it restores none.")
-@click.option("--allow-eviction", is_flag=True, help="Do not warn of keys that the cluster's maxmemory evicts.")
+@click.option("--allow-eviction", is_flag=True, help="Restore more than maxmemory holds, and let the cluster evict.")
 @click.option("--dry-run", is_flag=True, help="Rebuild the backup, count the keys that would change, and stop.")
 @click.option(
     "--config/--no-config", default=None,

@@ -92,7 +92,7 @@ def _redis(url: str, option: str, side: str, password_file: Path | None, login: 
 @click.option("--flush", is_flag=True, help="Delete all keys of the target, once the source is read. Never resumes.")
 @click.option("--dry-run", is_flag=True, help="Check the rights, read the source and count its keys; write nothing.")
 @click.option("--overwrite", is_flag=True, help="Also replace keys that an application has written since the import.")
-@click.option("--allow-eviction", is_flag=True, help="Do not check which keys the target's maxmemory evicts.")
+@click.option("--allow-eviction", is_flag=True, help="Import a cache although the target's maxmemory evicts keys.")
 @source_options
 @redis_node_option("target")
 @login_options

@@ -1,4 +1,4 @@
-"""Applies `Capacity` to the entries of an import, and warns of the keys that the target evicts."""
+"""Applies `Capacity` to the entries of an import, and reports the keys that the target evicts."""
 
 from __future__ import annotations
 
@@ -10,14 +10,12 @@ from contextlib import contextmanager
 import msgpack
 
 from everwrite.errors import ConfigError
-from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.commands.types.form_table import commands_of, footprint
 from everwrite.server.services.backup.capacity import Capacity, Incoming, Load
 from everwrite.server.tools.transfer.comparison import batches, difference, lasts_until
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.report import Report
-from everwrite.util.quantities import plural
 
 __all__ = ["ImportLimits"]
 
@@ -32,7 +30,7 @@ class ImportLimits:
             report.warn(f"the target may evict imported keys to stay within its {capacity.limits[number].setting}")
 
     def check(self, entries: Callable[[], Iterable[Entry]], source_bytes: int | None, *, flush: bool) -> None:
-        """Raise ConfigError if the target would refuse entries. They replace their keys, or all keys with `flush`."""
+        """Raise ConfigError unless the entries fit. They replace their keys, or all keys with `flush`."""
 
         def incoming() -> Iterator[tuple[int, list[Incoming]]]:
             now_ms = time.time() * 1000
@@ -46,7 +44,7 @@ class ImportLimits:
 
     @contextmanager
     def confirming(self, entries: Iterable[Entry]) -> Iterator[Iterable[Entry]]:
-        """Yield the entries to be written, and afterwards warn of those that the target has evicted.
+        """Yield the entries to be written, and afterwards report those that the target has evicted.
 
         A node's count of evictions would not do: it includes other keys, and lacks other shards.
         """
@@ -67,16 +65,8 @@ class ImportLimits:
             yield recorded()
             self.await_evictions(written)
             names.seek(0)
-            missing = self._missing(Entry(*fields) for fields in msgpack.Unpacker(names))
-            if first := next(missing, None):
-                keys, setting = (
-                    plural(1 + sum(1 for _ in missing), "key"),
-                    self._capacity.limits[first.database].setting,
-                )
-                self._report.warn(
-                    f"the target has evicted or deleted {keys} of this import, such as {describe(first)}: to keep all "
-                    f"keys, raise its {setting} and repeat the import"
-                )
+            for database, batch in batches(Entry(*fields) for fields in msgpack.Unpacker(names)):
+                self._report_missing(database, [*batch.values()])
 
     def counters(self) -> dict[str, int]:
         """The evictions under each evicting limit at the last look, by the node's run ID and the setting."""
@@ -91,18 +81,16 @@ class ImportLimits:
             self._report.warn("the target's node or limits have changed: only --verify finds keys evicted meanwhile")
 
     def report_evictions(self, databases: Callable[[], Iterable[int]]) -> None:
-        """Warn if the target has evicted keys under the limits of `databases()` since the last look."""
+        """Report if the target has evicted keys under the limits of `databases()` since the last look."""
         risen = set() if self._allow_eviction else self._capacity.look()
         for number in risen and risen.intersection(databases()):
             setting = self._capacity.limits[number].setting
-            self._report.warn(
-                f"the target has evicted keys: to keep all, raise its {setting} and start over with --flush"
-            )
+            self._report.skip(None, f"the target has evicted keys: raise its {setting}, and start over with --flush")
 
     def await_evictions(self, databases: Collection[int]) -> None:
-        """Wait until these databases are within their evicting limits, and warn after a timeout."""
+        """Wait until these databases are within their evicting limits, and report a timeout as a failure."""
         if limit := self._capacity.settle(databases):
-            self._report.warn(f"the target is still above its {limit.setting}, so it may evict more keys")
+            self._report.skip(None, f"the target is still above its {limit.setting}, so it may evict keys: raise it")
 
     def _watched(self) -> list[int]:
         return [] if self._allow_eviction else self._capacity.evicting(self._capacity.limits)
@@ -110,17 +98,15 @@ class ImportLimits:
     def _counter_name(self, database: int) -> str:
         return f"{self._target.server_info.get('run_id', '')}/{self._capacity.limits[database].setting}"
 
-    def _missing(self, entries: Iterable[Entry]) -> Iterator[Entry]:
-        for database, batch in batches(entries):
-            replies = self._target.pipeline([(b"EXISTS", key) for key in batch], database)
-            now_ms = int(time.time() * 1000)
-            for entry, exists in zip(batch.values(), map(self._target.checked, replies), strict=True):
-                if (
-                    not exists
-                    and not self._report.has_skipped(entry)
-                    and difference(entry, entry._replace(value=None), now_ms)
-                ):
-                    yield entry
+    def _report_missing(self, database: int, entries: list[Entry]) -> None:
+        replies = self._target.pipeline([(b"EXISTS", entry.key) for entry in entries], database)
+        now_ms, setting = int(time.time() * 1000), self._capacity.limits[database].setting
+        for entry, exists in zip(entries, map(self._target.checked, replies), strict=True):
+            if exists or self._report.has_skipped(entry):
+                continue
+            if difference(entry, entry._replace(value=None), now_ms):  # it has not expired
+                self._report.keys -= 1
+                self._report.skip(entry, f"the target has evicted or deleted it: check its {setting}")
 
 
 def _incoming(entry: Entry) -> Incoming:

@@ -397,16 +397,16 @@ class _ServerImport:
     def _source_databases(self) -> list[int]:
         return [int(name[2:]) for name in self._source.connection.info(b"keyspace")] or [0]
 
-    def _report_evictions(self) -> None:
-        # The checkpoint keeps the counts from before the copy, so that the last run warns too.
+    def _report_evictions(self, position: Position) -> None:
         self._limits.report_evictions(self._source_databases)
+        position.evicted = self._limits.counters()
 
-    def _report_last_evictions(self) -> None:
+    def _report_last_evictions(self, position: Position) -> None:
         if self._limits.counters():
             self._limits.await_evictions(self._source_databases())
             if not self._options.verify:
                 self._report.warn("evictions were counted on one node: in a sharded region, check with --verify-only")
-        self._report_evictions()
+        self._report_evictions(position)
 
     def _begin_copy(self, position: Position) -> None:
         has_checkpoint = self._options.follow or self._checkpoint.found is not None
@@ -492,10 +492,10 @@ class _ServerImport:
                 check_at = time.monotonic() + _EVICTION_CHECK_SECONDS
                 while time.monotonic() < check_at and not self._options.stop.is_set():
                     follower.advance()
-                self._report_evictions()
+                self._report_evictions(position)
         report.begin("catching up", lag=follower.lag)
         self._catch_up(follower.catch_up)
-        self._report_last_evictions()
+        self._report_last_evictions(position)
         position.skipped = report.skipped
         self._checkpoint.save(position)
         return position
@@ -594,7 +594,7 @@ class _ServerImport:
                 started = self._repair(position)
         report.begin("catching up", lag=lag)
         self._catch_up(lambda: self._repair(position))
-        self._report_last_evictions()
+        self._report_last_evictions(position)
         return position
 
     def _repair(self, position: Position) -> float:
@@ -617,7 +617,7 @@ class _ServerImport:
             with self._guard.writing([(database, key) for key in batch], deleted=deleted, later=rest):
                 self._loader.replace(batch.values())
             self._report.recopied += len(batch)
-        self._report_evictions()
+        self._report_evictions(position)
         wanted, present = self._source.libraries(), self._target.libraries()
         if wanted != present:
             self._loader.load_code(wanted.values())

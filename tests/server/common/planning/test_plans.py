@@ -75,29 +75,25 @@ def test_conflicting_rules_are_refused_and_can_be_removed_if_they_were_forced():
 
 
 @pytest.mark.parametrize(
-    ("pairs", "outcome"),
+    ("pairs", "evicts"),
     [
-        ("databases.1.maxmemory=500", "warning"),
-        ("databases.1.maxmemory=800", ""),
-        ("databases.1.maxmemory=500 databases.1.maxmemory-policy=noeviction", ""),
-        ("databases.1.maxmemory= databases.1.maxmemory-policy=", "refusal"),
-        ("databases.1.maxmemory= databases.1.maxmemory-policy= databases.3.maxmemory=1mb", "refusal"),
-        ("databases.2.maxmemory-policy=volatile-lru", "warning"),
-        ("memory.maxmemory=500", "warning"),
-        ("memory.maxmemory-policy=allkeys-lfu", ""),
-        ("buckets.k.regions=a", ""),
+        ("databases.1.maxmemory=500", True),
+        ("databases.1.maxmemory=800", False),
+        ("databases.1.maxmemory=500 databases.1.maxmemory-policy=noeviction", False),
+        ("databases.1.maxmemory= databases.1.maxmemory-policy=", True),
+        ("databases.2.maxmemory-policy=volatile-lru", True),
+        ("memory.maxmemory-policy=allkeys-lfu", False),
+        ("buckets.k.regions=a", False),
     ],
 )
-def test_evictions_need_force_unless_the_change_sets_their_limit(pairs, outcome):
+def test_only_a_change_that_causes_evictions_needs_force(pairs, evicts):
     model = Model(
         "memory.maxmemory=790 memory.maxmemory-policy=allkeys-lru databases.1.maxmemory=1kb "
         "databases.1.maxmemory-policy=allkeys-lru databases.2.maxmemory=100"
     )
     for number in range(3):
         model.write("a", number, *KEYS)
-    change, evicts = model.setting(pairs), bool(outcome)
-    assert ("which evicts" in model.refusal(change)) == (outcome == "refusal")
-    assert ("which evicts" in "".join(model.plan(change).warnings)) == (outcome == "warning")
+    assert ("which evicts" in model.refusal(model.setting(pairs))) == evicts
     forced = model.plan(model.setting(pairs, force=True))
     assert (forced.refusals, any(each.kind == "evict" for each in forced.effects)) == ([], evicts)
 

@@ -22,24 +22,20 @@ def limit(request, server):
     set_limit(0 if request.param == "maxmemory" else "", "noeviction")
 
 
-def test_a_restore_that_does_not_fit_is_refused_or_warns_of_evictions(ew, server, limit, monkeypatch):
+def test_a_restore_that_does_not_fit_fails_unless_eviction_is_allowed(ew, server, limit, monkeypatch):
     fill(server, 100)
     ew.backup(server)
     server.redis.flushall()
     restore = "restore", "repo", "--node", server.address
-    for policy, options in (("noeviction", ["--allow-eviction"]), ("noeviction", ["--dry-run"]), ("volatile-lru", [])):
+    for policy, options in (("noeviction", ["--allow-eviction"]), ("allkeys-lru", ["--dry-run"]), ("allkeys-lru", [])):
         limit(100_000, policy)
         assert "maxmemory=1mb" in ew.refusal(1, *restore, *options)
         assert server.redis.dbsize() == 0
-    limit(100_000)
-    status, _, err = ew.run(*restore, "--dry-run")
-    assert (status, "maxmemory=1mb" in err, server.redis.dbsize()) == (0, True, 0)
-    assert ew.restore(server)["evicted"] == 100 - server.redis.dbsize() > 0
+    assert ew.restore(server, "--allow-eviction")["evicted"] == 100 - server.redis.dbsize() > 0
 
     # As when clients fill the cache during the restore.
     monkeypatch.setattr(Capacity, "shortage", lambda *_, **__: "")
-    status, _, err = ew.run(*restore, "--existing=overwrite")
-    assert (status, "has evicted or deleted" in err) == (0, True)
+    assert "has evicted or deleted" in ew.refusal(1, *restore, "--existing=overwrite")
 
 
 def test_the_keys_that_a_restore_replaces_make_room(ew, server, limit):
@@ -50,9 +46,7 @@ def test_the_keys_that_a_restore_replaces_make_room(ew, server, limit):
         assert ew.restore(server, f"--existing={existing}")["evicted"] == 0
     server.redis.delete(*values)
     server.redis.sadd("other", *values.values())
-    limit(110_000, "noeviction")
     assert "nothing was restored" in ew.refusal(1, "restore", "repo", "--node", server.address, "--existing=overwrite")
-    limit(110_000)
     assert ew.restore(server, "--existing=replace")["deleted"] == 1
     assert server.redis.mget(values) == [*values.values()]
 
@@ -89,10 +83,9 @@ def shortage(info, disk, *, allow_eviction=False):
 
 
 @pytest.mark.parametrize(("size", "fits"), [(100_000, True), (900_000, False)])
-@pytest.mark.parametrize("allow_eviction", [False, True])
-def test_keys_that_may_be_evicted_need_no_disk(size, fits, allow_eviction):
+def test_keys_that_may_be_evicted_need_no_disk(size, fits):
     info = b"maxmemory:%d\r\nused_memory:0\r\nevicted_keys:0\r\nmaxmemory_policy:allkeys-lru" % size
-    assert (shortage(info, Disk("a/a-0", 500_000, 0, 1.0, True), allow_eviction=allow_eviction)[0] == "") == fits
+    assert (shortage(info, Disk("a/a-0", 500_000, 0, 1.0, True), allow_eviction=True)[0] == "") == fits
 
 
 def test_a_full_disk_in_another_region_is_a_warning():
@@ -100,10 +93,9 @@ def test_a_full_disk_in_another_region_is_a_warning():
     assert (refusal, "on b/b-0" in warning) == ("", True)
 
 
-def test_a_restore_that_cannot_see_a_limit_warns(ew, server, limit, monkeypatch):
+def test_a_restore_that_cannot_see_a_limit_is_refused(ew, server, limit, monkeypatch):
     fill(server, 10)
     ew.backup(server)
     limit(1_000_000)
     monkeypatch.setattr(Capacity, "info", lambda *_: {})
-    status, _, err = ew.run("restore", "repo", "--node", server.address, "--existing=overwrite")
-    assert (status, "cannot be checked without +info" in err) == (0, True)
+    assert "Give the user +info" in ew.refusal(1, "restore", "repo", "--node", server.address, "--existing=overwrite")

@@ -79,24 +79,16 @@ def copy(request, operator):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-lru"])
-def test_a_cache_is_filled_beyond_its_limit_with_a_warning(operator, copy, policy):
+def test_a_copy_evicts_keys_only_if_that_is_allowed(operator, copy, policy):
     operator.fill(ex=3600)
     line = copy()
+    operator.redis.set("session", "kept", ex=3600)
     operator.must(CACHE.replace("allkeys-lru", policy))
-    said = operator.must(line)
-    assert 0 < (kept := operator.redis.dbsize()) < KEYS
-    assert "warning: the cluster would hold about" in said
-    assert f"has evicted or deleted {KEYS - kept} " in said
-
-
-@pytest.mark.slow
-def test_the_flag_of_release_0_5_skips_the_checks(operator, copy):
-    operator.fill()
-    line = copy()
-    operator.must(CACHE)
-    said = operator.must(f"{line} --allow-eviction")
-    assert ("would hold" in said, "has evicted" in said) == (False, False)
-    assert 0 < operator.redis.dbsize() < KEYS
+    status, _, err = operator.attempt(line)
+    assert (status != 0, "would evict keys" in err, "add --allow-eviction" in err) == (True, True, True)
+    assert operator.redis.keys() == [b"session"]
+    operator.must(f"{line} --allow-eviction")
+    eventually(lambda: 0 < operator.redis.dbsize() < KEYS, what="the evictions")
 
 
 @pytest.mark.slow
@@ -118,32 +110,41 @@ def test_existing_keys_without_a_ttl_count_under_a_volatile_policy(operator, cop
     operator.redis.mset({f"{prefix}:{number}": os.urandom(1000) for number in range(30)})
     operator.must(CACHE.replace("allkeys-lru", "volatile-lru"))
     status, _, err = operator.attempt(line)
-    assert (status == 0, "would refuse writes" in err) == (fits, not fits)
-    assert fits or operator.redis.dbsize() == 30
+    assert (status != 0, "would evict keys" in err, "would refuse writes" in err) == (True, fits, not fits)
+    assert operator.redis.dbsize() == 30
 
 
 @pytest.mark.slow
 def test_verification_fails_for_evicted_keys(operator):
     operator.fill()
     operator.must("export dump.rdb --from redis://REDIS")
-    operator.must(CACHE)
-    assert operator.attempt("import dump.rdb --to redis://REDIS --verify")[0] == 1
+    operator.must(f"{CACHE} --force")
+    assert operator.attempt("import dump.rdb --to redis://REDIS --allow-eviction --verify")[0] == 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["set", "rollback", "http"])
-def test_a_lower_limit_evicts_with_a_warning(operator, way, caplog):
+def test_a_limit_that_evicts_existing_keys_needs_force(operator, way):
     if way == "rollback":
         version = json.loads(operator.attempt(f"{CACHE} --output json")[1])["version"]
         operator.must("config set memory.maxmemory=")
     operator.fill()
-    if way == "http":
-        body = json.dumps({"changes": {"memory.maxmemory": "50kb", "memory.maxmemory-policy": "allkeys-lru"}})
-        assert operator.server.http("POST", "/v1/config", body=body)[0] == 200
-        said = caplog.text
-    else:
-        said = operator.must(CACHE if way == "set" else f"config rollback {version}")
-    assert "which evicts up to" in said
+
+    def change(force):
+        if way == "http":
+            changes = {"memory.maxmemory": "50kb", "memory.maxmemory-policy": "allkeys-lru"}
+            status, *said = operator.server.http(
+                "POST", "/v1/config", body=json.dumps({"changes": changes, "force": force})
+            )
+            return status == 200, str(said)
+        line = CACHE if way == "set" else f"config rollback {version}"
+        status, _, err = operator.attempt(f"{line} --force" if force else line)
+        return status == 0, err
+
+    done, said = change(force=False)
+    assert (done, "which evicts up to" in said, "add --force" in said) == (False, True, True)
+    assert (operator.redis.config_get("maxmemory"), operator.redis.dbsize()) == ({"maxmemory": "0"}, KEYS)
+    assert change(force=True)[0]
     eventually(lambda: 0 < operator.redis.dbsize() < KEYS, what="the evictions")
 
 

@@ -97,11 +97,11 @@ def test_keys_count_about_as_in_redis_and_as_estimated(transfer, size):
             assert theirs is None or 0.4 * (theirs - 4096 * (entry.key == b"log")) < ours < 1.15 * theirs, entry.key
 
 
-@pytest.mark.parametrize("scope", ["", "databases.0."])
+@pytest.mark.parametrize(("scope", "policy"), [("", "allkeys-lru"), ("databases.0.", "noeviction")])
 @pytest.mark.parametrize("scan", [False, True])
-def test_capacity_is_checked_before_the_first_write(transfer, scan, scope):
+def test_capacity_is_checked_before_the_first_write(transfer, scan, scope, policy):
     run(transfer.theirs, [["set", at, "x" * 1000] for at in range(50)])
-    limit = ["config", "set", f"{scope}maxmemory", 60_000, f"{scope}maxmemory-policy", "noeviction"]
+    limit = ["config", "set", f"{scope}maxmemory", 60_000, f"{scope}maxmemory-policy", policy]
     run(transfer.ours, [limit, ["set", "mine", "x" * 20_000]])
     with pytest.raises(ConfigError, match=f"its {scope}maxmemory is 60,000"):
         transfer.from_server(scan=scan)
@@ -116,25 +116,19 @@ def test_an_exempt_database_has_no_limit(transfer):
     assert transfer.from_server().keys == 1
 
 
-def warns(report, text):
-    return report.ok and any(text in each for each in report.warnings)
-
-
-def test_evicted_keys_are_reported(transfer, monkeypatch):
+def test_evicted_keys_are_a_failure(transfer, monkeypatch):
     run(transfer.ours, [["config", "set", "maxmemory", 20_000, "maxmemory-policy", "volatile-lru"]])
     with transfer.following() as report:
         run(transfer.theirs, [["set", at, "x" * 1000, "ex", 1000] for at in range(50)])
-    assert warns(report, "has evicted keys")
-    assert warns(transfer.from_server(), "has evicted keys"), "the cut-over repeats the warning"
-    report = transfer.from_server(flush=True, allow_eviction=True)
-    assert (report.ok, warns(report, "has evicted")) == (True, False)
+    assert "has evicted keys" in report.problems[0]["reason"]
+    assert transfer.from_server(flush=True, allow_eviction=True).ok
     monkeypatch.setattr(import_limits, "footprint", lambda entry: 1)
-    report = transfer.from_server(flush=True)
+    named = {each["key"].encode() for each in transfer.from_server(flush=True).problems}
     ours, theirs = map(set, transfer.ask("keys", "*"))
-    assert warns(report, f"has evicted or deleted {len(theirs - ours)} keys")
+    assert named == theirs - ours != set()
 
 
-def test_evictions_between_runs_are_reported(transfer):
+def test_evictions_between_runs_are_a_failure(transfer):
     run(transfer.ours, [["config", "set", "maxmemory", 20_000, "maxmemory-policy", "volatile-lru"]])
     run(transfer.theirs, [["set", "key", "x" * 10_000, "ex", 1000]])
     with transfer.following() as report:
@@ -143,15 +137,15 @@ def test_evictions_between_runs_are_reported(transfer):
     assert "counted on one node" in report.warnings[-1]
     run(transfer.ours, [["config", "set", "maxmemory", 5000]])
     eventually(lambda: not decode(transfer.ours.ask("exists", "key")))
-    assert warns(transfer.from_server(), "has evicted keys")
+    assert "has evicted keys" in transfer.from_server().problems[0]["reason"]
 
 
-def test_a_target_that_stays_above_its_limit_is_reported(transfer, monkeypatch):
+def test_a_target_that_stays_above_its_limit_is_a_failure(transfer, monkeypatch):
     monkeypatch.setattr(import_limits, "footprint", lambda entry: 1)
     monkeypatch.setattr(capacity, "SETTLE_SECONDS", 0)
     run(transfer.ours, [["config", "set", "maxmemory", 5000, "maxmemory-policy", "volatile-lru"]])
     run(transfer.theirs, [["set", "key", "x" * 10_000]])
-    assert warns(transfer.from_server(), "still above its maxmemory")
+    assert "still above its maxmemory" in transfer.from_server().problems[0]["reason"]
 
 
 @contextmanager
