@@ -1,4 +1,4 @@
-"""A proxy in front of each node's peer port, which blocks or throttles traffic by sender and receiver.
+"""A proxy in front of each node's peer port, which blocks, refuses or throttles traffic by sender and receiver.
 
 Nodes that join a running cluster announce one address to all peers, so a port for each pair of nodes cannot isolate
 them. This proxy identifies the dialler by the process that owns its socket.
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.cluster.processes import HOST
+from tests.support.link_history import directed
 
 
 class Speed(NamedTuple):
@@ -44,7 +45,8 @@ class Network:
         self.pids = {}  # by node
         self._between_regions = between_regions
         self._listeners, self._connections, self._speeds = {}, {}, {}
-        self._blocked = set()
+        self._blocked, self._refused = set(), set()
+        self._lasting_blocked, self._lasting_refused = set(), set()
         self._changed = threading.Condition()
         self._threads = []
 
@@ -56,24 +58,44 @@ class Network:
 
     def block(self, pairs):
         """Hold back all traffic of these (sender, receiver) names."""
-        self._blocked = pairs
+        self._blocked = pairs | self._lasting_blocked
+
+    def cut(self, near, far, how, *, lasting=False):
+        """Cut the links between two groups of nodes in one of the ways of `link_history.CUTS`.
+
+        `heal` spares a lasting cut.
+        """
+        pairs = {(sender.name, receiver.name) for sender, receiver in directed(near, far, how)}
+        with self._changed:
+            if how.startswith("dropped"):
+                self._blocked = self._blocked | pairs
+                self._lasting_blocked |= pairs if lasting else set()
+                return
+            self._refused |= pairs
+            self._lasting_refused |= pairs if lasting else set()
+            for sockets, pair in self._connections.copy().items():
+                if pair in pairs:
+                    _shut(*sockets)
 
     def throttle(self, pairs, speed):
         self._speeds = dict.fromkeys(pairs, speed)
 
-    def heal(self, *, reset):
+    def heal(self, *, reset, lasting=False):
         """What was held back arrives late, or with `reset` is lost with its connection."""
         with self._changed:
+            if lasting:
+                self._lasting_blocked, self._lasting_refused = set(), set()
+            healed = self._blocked - self._lasting_blocked
             for sockets, pair in self._connections.copy().items():
-                if reset and {pair, pair[::-1]} & self._blocked:
+                if reset and {pair, pair[::-1]} & healed:
                     _shut(*sockets)
-            self._blocked, self._speeds = set(), {}
+            self._blocked, self._refused, self._speeds = set(self._lasting_blocked), set(self._lasting_refused), {}
             self._changed.notify_all()
 
     def close(self):
         """Call this after the nodes have ended."""
         _shut(*self._listeners.values())
-        self.heal(reset=True)
+        self.heal(reset=True, lasting=True)
         for thread in self._threads:
             thread.join()
 
@@ -101,7 +123,10 @@ class Network:
     def _serve(self, near, target):
         with near, suppress(OSError), socket.create_connection((HOST, target.peer_port)) as far:
             source = self._dialler(near)
-            self._connections[near, far] = source.name, target.name
+            with self._changed:
+                if (source.name, target.name) in self._refused:
+                    return
+                self._connections[near, far] = source.name, target.name
             recode = None
             if self.recorder is not None:
                 self._wait_open((source.name, target.name))

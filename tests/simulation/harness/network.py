@@ -2,7 +2,8 @@
 
 What TCP promises holds: bytes of a connection arrive in order and once, in any division, or the
 connection ends. A cut link delivers nothing; what was sent waits, and arrives when it heals, unless
-an end has given up.
+an end has given up. A firewall instead refuses one node's dials to another, and resets the
+connections that this node has dialled.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ class Connection:
         self.network = network
         self.world = network.world
         self.ends = {dialler: End(dialler), acceptor: End(acceptor)}
+        self.dialler = dialler
         self.pair = frozenset(self.ends)
         self._others = {dialler: self.ends[acceptor], acceptor: self.ends[dialler]}
         self.latency = latency
@@ -139,6 +141,8 @@ class Network:
         self.latencies = latencies
         self.cuts: set[frozenset[Node]] = set()
         self.one_way_cuts: set[tuple[Node, Node]] = set()  # sender, receiver
+        self.refusals: set[tuple[Node, Node]] = set()  # dialler, target
+        self.lasting: set[frozenset[Node]] = set()  # the links that `heal` spares
         self.connections: dict[Connection, None] = {}  # a dictionary keeps the order
         self.rates: dict[frozenset[Node], float] = {}
         self._latencies: dict[frozenset[Node], float] = {}
@@ -149,8 +153,8 @@ class Network:
         return frozenset((one, other)) in self.cuts or not self.one_way_cuts.isdisjoint(((one, other), (other, one)))
 
     def impaired(self) -> set[frozenset[Node]]:
-        """The pairs whose link is cut in some direction, or slowed down."""
-        return {*self.cuts, *map(frozenset, self.one_way_cuts), *self._slow}
+        """The pairs whose link is cut or refused in some direction, or slowed down."""
+        return {*self.cuts, *map(frozenset, self.one_way_cuts | self.refusals), *self._slow}
 
     def latency(self, *pair: Node) -> float:
         """One way, in seconds; the same for a pair throughout a run, but for the times when it is slow."""
@@ -179,7 +183,16 @@ class Network:
     def cut_one_way(self, sender: Node, receiver: Node) -> None:
         self.one_way_cuts.add((sender, receiver))
 
+    def refuse(self, dialler: Node, target: Node) -> None:
+        self.refusals.add((dialler, target))
+        for connection in self.between(dialler, target):
+            if connection.dialler is dialler:
+                connection.break_off()
+
     def heal(self, *pair: Node) -> None:
+        if frozenset(pair) in self.lasting:
+            return
+        self.refusals -= {pair, pair[::-1]}
         self.cuts.discard(frozenset(pair))
         self.one_way_cuts -= {pair, pair[::-1]}
         for connection in self.between(*pair):
@@ -196,7 +209,7 @@ class Network:
         life = dialler.life
         if self.is_cut(dialler, target):
             return  # no answer: the dial's own time-out ends it
-        if not target.up:
+        if not target.up or (dialler, target) in self.refusals:
             self.world.after(round_trip, self._refused, dialler, life, number)
             return
         connection = Connection(self, dialler, target, self.latency(dialler, target))
@@ -210,7 +223,7 @@ class Network:
 
     def _accepted(self, connection: Connection, dialler: Node, target: Node) -> None:
         end = connection.ends[target]
-        if not end.alive or self.is_cut(dialler, target):
+        if not end.alive or self.is_cut(dialler, target) or (dialler, target) in self.refusals:
             self._refused(dialler, connection.ends[dialler].life, connection.ends[dialler].number)
             return
         if not target.awake:

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, Final
 
 import hiredis
@@ -73,7 +73,7 @@ class NodeCore(Core):
         self.config = NodeConfig(
             region=node.identity.region, node=node.identity.node, partitions=PARTITIONS_MIN, buckets=node.buckets,
             request_timeout_ms=int(settings.request_timeout * 1000), max_clock_drift_ms=settings.max_clock_drift_ms,
-            join_cluster=node.join_cluster,
+            join_cluster=node.join_cluster, **node.options,
         )  # fmt: skip
 
 
@@ -83,6 +83,7 @@ class ServingNode(Node):
     path: RequestPath
     buckets: tuple[Any, ...] = ()
     join_cluster = False
+    options: Mapping[str, Any] = MappingProxyType({})  # further fields of its `NodeConfig`
     sync_seconds: tuple[float, ...] = (0.0, 0.0, 0.002, 0.01)
 
     @property

@@ -14,8 +14,10 @@ from tests.simulation.scenarios.clocks import ClockScenario
 from tests.simulation.scenarios.direct import DirectScenario
 from tests.simulation.scenarios.expiry import ExpiryScenario
 from tests.simulation.scenarios.homes import HomeScenario
+from tests.simulation.scenarios.lasting_cuts import CutGlobalScenario, CutHomeScenario, CutSerialScenario
 from tests.simulation.scenarios.leases import LeaseScenario
 from tests.simulation.scenarios.levels import GlobalScenario, SerialScenario
+from tests.simulation.scenarios.links import LinkScenario
 from tests.simulation.scenarios.policies import PoliciesScenario
 from tests.simulation.scenarios.quorum import QuorumScenario
 from tests.simulation.scenarios.regions import RegionsScenario
@@ -37,7 +39,8 @@ MODES: Final = {
     "transactions": TransactionScenario, "storage": StorageScenario, "storage-transactions": StorageTransactionScenario,
     "tables": TableScenario, "tables-transactions": TableTransactionScenario,
     "global": GlobalScenario, "serial": SerialScenario, "homes": HomeScenario, "residency": ResidencyScenario,
-    "outage": OutageScenario, "returns": ReturnScenario,
+    "outage": OutageScenario, "returns": ReturnScenario, "links": LinkScenario,
+    "global-cut": CutGlobalScenario, "serial-cut": CutSerialScenario, "homes-cut": CutHomeScenario,
     "volumes": VolumeScenario, "volumes-transactions": VolumeTransactionScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
