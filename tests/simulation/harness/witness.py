@@ -92,6 +92,7 @@ class SimulatedWitnessLink(WitnessLink):
         return (self._node, self._site) in self._network.refusals
 
     async def _travel(self, *pair: Any) -> None:
-        await trio.sleep(self._network.latency(*pair))
-        while frozenset(pair) in self._network.cuts or pair in self._network.one_way_cuts:
+        network = self._network
+        await trio.sleep(network.latency(*pair))
+        while frozenset(pair) in network.cuts or pair in network.one_way_cuts:  # noqa: ASYNC110 - as TCP retries
             await trio.sleep(RETRANSMIT_SECONDS)
