@@ -85,14 +85,12 @@ class Document(View):
         return self._run(operations.put, path, value, writes=True, required=False, nx=nx, xx=xx)
 
     def merge(self, path: str, patch: object) -> bool:
-        """Apply a merge patch (RFC 7396), in which None removes a member. Returns and raises as `set`."""
-        if patch is None:
-            return self._run(operations.merge_removal, path, writes=True, required=False)
+        """Apply a merge patch (RFC 7396), whose members with None are removed. Returns and raises as `set`."""
         return self._run(operations.merge, path, patch, writes=True, required=False)
 
     def delete(self, path: str) -> int:
-        """Remove the matches, and return their number. Removing `$` deletes the key."""
-        return self._run(operations.delete, path, writes=True, required=False, keep_root=True)
+        """Remove the matches, and return their number. Removing `$` or its last child deletes the key."""
+        return self._run(operations.delete, path, writes=True, required=False)
 
     def increment(self, path: str, amount: float = 1) -> list[float | None]:
         """Add to numbers, and return the results. Concurrent increments add up. Raises `OverflowError`."""

@@ -30,7 +30,6 @@ __all__ = [
     "insert",
     "locate",
     "merge",
-    "merge_removal",
     "multiply",
     "object_keys",
     "object_lengths",
@@ -184,19 +183,6 @@ def merge(document: JsonDocument, path: Path, patch: object) -> bool:
     return True
 
 
-def merge_removal(document: JsonDocument, path: Path) -> bool:
-    """As `merge` of None, except that matches which are members of an object are removed."""
-    nodes = _outermost(path.query.find(document))
-    if not nodes:
-        return (path.is_static and document.root is not None) or _create(document, path, None)
-    for node in nodes:
-        if node.parent is not None and node.parent.type == "object":
-            document.remove([node])
-        else:
-            document.set(node, None)
-    return True
-
-
 def _members_in(patch: object) -> int:
     return len(patch) + sum(map(_members_in, patch.values())) if isinstance(patch, dict) else 0
 
@@ -221,11 +207,11 @@ def _without_nulls(patch: object) -> object:
     return {key: _without_nulls(value) for key, value in patch.items() if value is not None}
 
 
-def delete(document: JsonDocument, path: Path, *, keep_root: bool = False) -> int:
-    """Remove the matches, and count the outermost. Without `keep_root`, an emptied root is removed with its key."""
+def delete(document: JsonDocument, path: Path) -> int:
+    """Remove the matches, and count the outermost. An emptied root is removed with its key."""
     nodes = _outermost(path.query.find(document))
     root = nodes[0].parent if nodes and all(node.depth == 1 for node in nodes) else None
-    document.remove(nodes if keep_root or root is None or document.is_longer(root, len(nodes)) else [root])
+    document.remove(nodes if root is None or document.is_longer(root, len(nodes)) else [root])
     return len(nodes)
 
 

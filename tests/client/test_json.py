@@ -38,6 +38,10 @@ STEPS: list[tuple[Any, ...]] = [
     ("increment", "new", "1", JsonError), ("increment", "new", 2**63 - 1, OverflowError),
     ("append_text", "s", 1, JsonError),
     ("get", {"s": "\u00e4b", "on": True, "a": [{"k": []}, "x"], "o": {}, "new": 1}), ("clear", None), ("get", None),
+    ("set", "$", {"a": 1, "b": [2]}, True), ("merge", "a", None, True), ("merge", "b[0]", None, True),
+    ("merge", "c", None, True), ("get", {"a": None, "b": [None], "c": None}),
+    ("delete", "['a','c']", 2), ("get", {"b": [None]}), ("delete", "b", 1), ("types", []),
+    ("set", "$", [1], True), ("delete", "[0]", 1), ("types", []),
 ]  # fmt: skip
 
 

@@ -88,12 +88,3 @@ def test_a_document_survives_an_offline_backup(tmp_path: Path) -> None:
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
     with everwrite.open(tmp_path / "restored", "os") as db:
         assert (db.json(b"k").get(), db.json(b"k").get("items[50]"), db.verify().ok) == (expected, 51, True)
-
-
-def test_removing_the_last_member_keeps_the_document(db) -> None:
-    document = db.json(b"k")
-    document.set("$", {"a": 1, "b": [2]})
-    assert all(document.merge(path, None) for path in ("$.a", "$.absent", "$.b[0]"))
-    assert document.get() == {"b": [None]}
-    assert document.delete("$.b") == 1
-    assert document.get() == {}
