@@ -20,7 +20,6 @@ cdef class DataType(KindFormat):
     name = ""           # in the embedded API and in backups; empty for a part of another type
     event_name = ""     # in the change feed and in reports, if it differs
     redis_name = ""     # the reply of TYPE, if it differs from that
-    alias = ""          # another name that SCAN TYPE accepts
     rule = ""           # how `why` explains its merge
     unit = "elements"   # what `why` counts
     traits = ""         # flags of `KindTraits`, which also describes the next two

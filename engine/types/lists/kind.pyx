@@ -10,7 +10,7 @@ from everwrite.util.coding cimport Slice
 cdef class ListType(DataType):
     """An element is an item, named by its position."""
 
-    name, alias, event_name, packed_max = "sequence", "sequence", "list", 32
+    name, event_name, packed_max = "sequence", "list", 32
     traits = "positional indexed ranked large listed"
     rule = "sequence: every item that no remove has seen, by position, each with its newest value"
 

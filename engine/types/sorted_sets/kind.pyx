@@ -17,7 +17,7 @@ from everwrite.util.status cimport Status
 cdef class SortedSetType(DataType):
     """An element is a member, and its writes are scores; see crdt/scores.pxd."""
 
-    name, alias, event_name, value_bytes, packed_max = "sorted set", "sorted set", "zset", SCORE_SIZE, 16
+    name, event_name, value_bytes, packed_max = "sorted set", "zset", SCORE_SIZE, 16
     traits = "counters conditions named coalesced scored indexed ranked large listed"
     rule = "sorted set: per member, the newest score that no remove has seen, plus its increments"
 

@@ -7,7 +7,7 @@ from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.util.coding cimport Slice
 
 
-# Whether TYPE replies `name`, in any case, for a Kind; or did so in release 0.1.0.
+# Whether TYPE replies `name`, in any case, for a Kind.
 cdef bint is_type_name(Slice name, int kind) noexcept nogil
 
 # As `op_delete_unseen`, and WATCH ignores it.

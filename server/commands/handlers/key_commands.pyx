@@ -38,14 +38,12 @@ from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, last_fault
 
-from everwrite.types.table import KINDS, REDIS_NAMES
+from everwrite.types.table import REDIS_NAMES
 
-_TYPE_NAMES = [(name.encode(), (kind.alias or name).encode()) for name, kind in zip(REDIS_NAMES, KINDS)]
+_TYPE_NAMES = [name.encode() for name in REDIS_NAMES]
 cdef const char* type_names[KIND_LAST + 1]
-cdef const char* type_aliases[KIND_LAST + 1]
 for _kind in range(len(_TYPE_NAMES)):
-    type_names[_kind] = PyBytes_AS_STRING(_TYPE_NAMES[_kind][0])
-    type_aliases[_kind] = PyBytes_AS_STRING(_TYPE_NAMES[_kind][1])
+    type_names[_kind] = PyBytes_AS_STRING(_TYPE_NAMES[_kind])
 
 cdef enum:
     DEADLINE_MS_MAX = 3600000
@@ -59,10 +57,7 @@ cdef enum:
 
 
 cdef bint is_type_name(Slice name, int kind) noexcept nogil:
-    return _is_spelled(name, type_names[kind]) or _is_spelled(name, type_aliases[kind])
-
-
-cdef bint _is_spelled(Slice name, const char* text) noexcept nogil:
+    cdef const char* text = type_names[kind]
     return name.size == strlen(text) and strncasecmp(<const char*>name.data, text, name.size) == 0
 
 

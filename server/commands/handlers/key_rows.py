@@ -158,7 +158,7 @@ ROWS: tuple[Row, ...] = (
     Row("object|refcount", 3, "readonly", "@keyspace", "2.2.3", "Get the reference count of a value", syntax="key",
         keys=(key(2, "RO"),), run=Native("object_commands"), differs="Always 1."),
     # The key is that of MEMORY USAGE, which COMMAND has always shown here.
-    Row("memory", -2, "no_touch", "", "4.0.0", "Inspect memory use", keys=(key(2, "RO"),)),
+    Row("memory", -2, "no_touch", "", "4.0.0", "Inspect memory use"),
     Row("memory|usage", -3, "readonly", "", "4.0.0", "Estimate a key's bytes, as maxmemory counts them",
         syntax="key [SAMPLES count]", keys=(key(2, "RO"),), run=_RUN),
     Row("memory|doctor", 2, "", "", "4.0.0", "Describe the node's memory use"),

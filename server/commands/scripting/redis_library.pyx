@@ -227,7 +227,9 @@ cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
         return b"ERR Unknown Redis command called from script"
     if not arity_fits(command, count):
         return b"ERR Wrong number of args calling Redis command from script"
-    if session.read_only and command.family == FAMILY_WRITE and not command.noscript:
+    if session.read_only and not command.noscript and (
+        command.family == FAMILY_WRITE or is_word(args[0], b"PUBLISH") or is_word(args[0], b"SPUBLISH")
+    ):
         return b"ERR Write commands are not allowed from read-only scripts."
     session.output.size = 0
     if not command.keyed and is_word(args[0], b"TIME"):

@@ -28,7 +28,7 @@ ROWS = (
         differs=LIMITS),
     Row("eval_ro", -3, f"{READS} script_body", "@scripting", "7.0.0", "Run a Lua script that does not write",
         syntax="script numkeys [key...] [argument...]", keys=READ_KEYS, run=RUN,
-        differs="A read-only script or function may publish, and call PFCOUNT."),
+        differs="A read-only script or function may call PFCOUNT, which writes nothing here."),
     Row("evalsha_ro", -3, f"{READS} script_sha", "@scripting", "7.0.0",
         "Run a Lua script that does not write, by its SHA-1", syntax="sha1 numkeys [key...] [argument...]",
         keys=READ_KEYS, run=RUN),

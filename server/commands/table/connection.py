@@ -56,5 +56,6 @@ ROWS: tuple[Row, ...] = (
         "Wait until other regions have acknowledged this connection's writes", syntax="numregions milliseconds"),
     Row("waitaof", 4, "noscript", "@connection @blocking", "7.2.0", "Confirm that this connection's writes are on disk",
         syntax="numlocal numregions milliseconds",
-        differs="numreplicas counts other regions, as in WAIT. To wait for anything needs the durability `always`."),
+        differs="numreplicas counts other regions, as in WAIT. To wait for anything needs the durability `always`. "
+        "Scripts cannot call it."),
 )  # fmt: skip

@@ -16,6 +16,7 @@ from everwrite.server.commands.resp.glob import matches
 from everwrite.server.requests.rpc.error_replies import error_reply
 from tests.reference.resp_twin import children
 from tests.support import eventually
+from tests.support.differential import Both
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served
 from tests.support.stores import join_state
@@ -329,6 +330,19 @@ def test_flags_of_keys_come_in_a_fixed_order(peer: Peer) -> None:
     flags = BY_NAME["set"].keys[0].flags.split()
     assert len(flags) > 2
     assert reply.endswith("".join(f"+{flag}\r\n" for flag in flags).encode())
+
+
+def test_key_positions_and_transaction_flags_are_those_of_redis(both: Both) -> None:
+    def described(info: list) -> dict:
+        nested = (each for command in info for each in (command, *command[9]))
+        return {each[0].decode(): (each[1], *each[3:6], b"no_multi" in each[2]) for each in nested}
+
+    ours, theirs = (described(each) for each in both.ask("COMMAND"))
+    shared = [name for name in ours.keys() & theirs.keys() if not BY_NAME[name].unsupported]
+    assert len(shared) > 300
+    # Any node takes any shard channel, and CLIENT REPLY is refused in a transaction.
+    documented = {"ssubscribe", "sunsubscribe", "spublish", "client|reply"}
+    assert {name for name in shared if ours[name] != theirs[name]} == documented
 
 
 def test_a_consumer_named_streams_cannot_hide_a_key_from_routing(peer: Peer) -> None:

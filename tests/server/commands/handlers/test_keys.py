@@ -54,6 +54,8 @@ def test_listing_counting_and_deleting(both: Both) -> None:
     both.run(r"""
         keys * / keys s* / keys *s?t / keys [hl]a* / keys [^hl]* / keys nothing / keys "" / keys \set / dbsize
         touch set set nothing / unlink set list nothing / unlink set / dbsize / scan 0 type nothing count 100
+        rpush list a / scan 0 type sequence count 100 / scan 0 type "sorted set" count 100 / del list
+        memory nothing key / memory / command getkeys memory usage key
         flushdb now / flushdb sync async / flushall now / dbsize / flushdb async / dbsize / keys *
         set a 1 / flushall sync / exists a / flushdb
     """)

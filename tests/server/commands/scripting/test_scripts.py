@@ -158,6 +158,19 @@ def test_scripts(both: Both, scripts: str) -> None:
     both.run(("eval", script, 2, "k", "k2", "v", "") for script in scripts.strip().splitlines())
 
 
+@pytest.mark.parametrize("command", ["publish", "SPUBLISH"])
+def test_read_only_scripts_cannot_publish(both: Both, command: str) -> None:
+    call = f"return redis.call('{command}', 'channel', 'message')"
+    function = f"{{function_name='tell', flags={{'no-writes'}}, callback=function() {call} end}}"
+    both.run(f"""
+        eval "{call}" 0 / eval_ro "{call}" 0 / evalsha_ro {hashlib.sha1(call.encode()).hexdigest()} 0
+        eval_ro "{call.replace(".call", ".pcall")}" 0 / eval "#!lua flags=no-writes\\n{call}" 0
+        multi / eval_ro "{call}" 0 / exec
+        function load "#!lua name=teller\\nredis.register_function{function}" / fcall tell 0 / fcall_ro tell 0
+        function delete teller
+    """)
+
+
 def test_arguments(both: Both) -> None:
     both.run("""
         eval "return 1" x / eval "return 1" -1 / eval "return 1" 2 k / eval "" 0 / eval "\\nerror('second')" 0
