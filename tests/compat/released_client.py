@@ -1,4 +1,4 @@
-"""A program against the Python client of the first release. Arguments: a key prefix, and a node of each region."""
+"""A program against the Python client of the previous release. Arguments: a key prefix, and a node of each region."""
 
 import asyncio
 import sys

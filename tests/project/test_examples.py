@@ -23,14 +23,18 @@ EXAMPLES = [
 SERVER = re.compile(r"127\.0\.0\.1:(?:7379|7401)")
 
 
+def run_example(code: str, folder: Path) -> None:
+    with ExitStack() as stack:
+        if SERVER.search(code):
+            host = stack.enter_context(served(folder / "server"))
+            code = SERVER.sub(f"127.0.0.1:{host.port}", code)
+        exec(compile(code, "example", "exec"), {"__name__": "example"})
+
+
 @pytest.mark.parametrize("code", EXAMPLES)
 def test_example_runs(code: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with ExitStack() as stack:
-        if SERVER.search(code):
-            host = stack.enter_context(served(tmp_path / "server"))
-            code = SERVER.sub(f"127.0.0.1:{host.port}", code)
-        exec(compile(code, "example", "exec"), {"__name__": "example"})
+    run_example(code, tmp_path)
 
 
 def test_the_readme_has_an_example() -> None:
