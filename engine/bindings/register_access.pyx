@@ -169,15 +169,10 @@ def sketch_count(Store store not None, keys):
 
 
 def allow_redis_hash(Store store not None, *, bint by_default):
-    """Let restored sketches keep Redis's hash function, and `by_default` give it to new ones. Release 0.4 lacks it."""
+    """Let restored sketches keep Redis's hash function, and `by_default` give it to new ones."""
     cdef RedisSketches sketches = RedisSketches(store.keyspace)
     sketches.by_default = by_default
     with nogil:
         store.lock()
     store.sketches = sketches
     store.unlock()
-
-
-def allows_redis_hash(Store store not None):
-    """Whether `allow_redis_hash` was called."""
-    return isinstance(store.sketches, RedisSketches)

@@ -14,7 +14,7 @@ from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, IF_SET, TTL_EVICTED, Kind, Row, TtlWrite, element_has_increments, head_context, head_deadline,
-    head_evicted, head_expired, head_find, head_kind, head_live_kinds, head_string_live, row_live, rows_find,
+    head_evicted, head_expired, head_kind, head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -286,8 +286,6 @@ cdef int put_element(
 ) noexcept nogil:
     """One element part; with `removes`, it removes the observed dots of `element` and floors its counters."""
     cdef size_t i
-    if TRAITS[kind].recent and not keys.writes_recent_kinds and head_find(&keys.head, kind) == NULL:
-        return fault_key(Status.ERR_VERSION, keys.loaded_key())
     if buffer_reserve(&keys.delta, ELEMENT_PART_BYTES_MAX + name.size + value.size) < 0:
         return Status.ERR_MEMORY
     cdef uint8_t* at = keys.delta.data + keys.delta.size

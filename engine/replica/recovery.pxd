@@ -16,5 +16,3 @@ cdef object recover(
 cdef int rebuild_memory(Keyspace keys) except -1
 # The system entry that marks a store whose log may have uncommitted writes.
 cdef bytes ledger_name(store_id)
-# Pack collections of up to `pack_bytes` from now on. The next manifest has the version that says so.
-cdef int start_packing(Keyspace keys, size_t pack_bytes) except -1

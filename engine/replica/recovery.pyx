@@ -45,7 +45,7 @@ from everwrite.wal.reader import segment_starts
 from everwrite.wal.recovery import open_log
 from everwrite.wal.watermark import Watermark
 
-# Only its node migrates a store with one of these, once the upgrade is finalized.
+# A directory with one of these belongs to a node.
 _NODE_FILES = ("features", "ring")
 
 
@@ -74,13 +74,12 @@ cdef object recover(
     version = manifests.VERSION
     if pack_bytes == 0:
         version = manifests.VERSION_UNPACKED
-    elif tables["table_bytes"] == 0 or is_node:
+    elif tables["table_bytes"] == 0:
         version = manifests.VERSION_UNSPLIT
     keys.lsm = WatchedLsm(files, os.path.join(path, "tables"), format_version=version, **tables)
     keys.lsm.format_version = max(keys.lsm.format_version, version)
-    keys.writes_json_runs = keys.writes_lifetimes = keys.writes_recent_kinds = version == manifests.VERSION
-    if pack_bytes != 0:
-        start_packing(keys, pack_bytes or PACK_BYTES_MAX)
+    keys.writes_json_runs = keys.writes_lifetimes = version == manifests.VERSION
+    keys.pack_bytes = PACK_BYTES_MAX if pack_bytes is None else min(pack_bytes, PACK_BYTES_MAX)
     keys.lsm.dead_ranges.filter = Visibility(keys.lsm.dead_ranges.memory_max)
     checkpoint = flushed_checkpoint(keys)
     if checkpoint is not None:
@@ -164,12 +163,6 @@ def _flush_if_it_fits(lsm):
     except StorageError as error:
         if not is_disk_full(error):
             raise
-
-
-cdef int start_packing(Keyspace keys, size_t pack_bytes) except -1:
-    keys.lsm.format_version = max(keys.lsm.format_version, manifests.VERSION_UNSPLIT)
-    keys.pack_bytes = min(pack_bytes, <size_t>PACK_BYTES_MAX)
-    return 0
 
 
 cdef int rebuild_memory(Keyspace keys) except -1:

@@ -17,7 +17,6 @@ from functools import partial
 from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init, vector_load
 from everwrite.crdt.digest cimport leaves_bytes, leaves_root
 from everwrite.crdt.guarded_clock cimport GuardedClock
-from everwrite.crdt.packs cimport PACK_BYTES_MAX
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM
@@ -44,7 +43,7 @@ from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.sharding.partition_stats cimport partition_sizes, partition_sum
 from everwrite.replica.sharding.purge cimport Purger
 from everwrite.replica.sending.recent_batches cimport RecentBatches
-from everwrite.replica.recovery cimport recover, start_packing
+from everwrite.replica.recovery cimport recover
 from everwrite.replica.sharding.relocation cimport relocate
 from everwrite.replica.sending.resync cimport wanted_partitions
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -61,7 +60,6 @@ from everwrite.replica.space.garbage import estimate_garbage
 from everwrite.replica.receiving.pull_ahead import needs_ahead
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.options import choice_of, number_of, path_of
-from everwrite.storage import manifest as manifests
 from everwrite.replica.sending.resync import read_state, resync_batches
 from everwrite.replica.sending.stream import Stream
 from everwrite.wal.recovery import SEGMENT_BYTES_MIN
@@ -396,31 +394,9 @@ cdef class Store:
         """Also flush the memtable after each `size` bytes of log (0: stop), so that a replay of the log is short."""
         self.maintenance.replay_bytes = size
 
-    def enable_packing(self):
-        """Pack new small collections from now on, in a store that was opened with `pack_bytes=0`."""
-        if not self.keyspace.pack_bytes and not self.errors.closed:
-            with nogil:
-                self.lock()
-            try:
-                start_packing(self.keyspace, PACK_BYTES_MAX)
-            finally:
-                self.unlock()
-
-    def enable_splitting(self):
-        """Write tables of bounded size from now on, in a store that was opened with `table_bytes=0`."""
-        self.keyspace.lsm.format_version = max(self.keyspace.lsm.format_version, manifests.VERSION)
-
-    def enable_json_runs(self):
-        """Write long JSON arrays of numbers as runs from now on. Releases before 0.5 cannot read those."""
-        self.keyspace.writes_json_runs = True
-
     def enable_lifetime_records(self, bint enabled=True):
-        """Record in a key's state what its deletes had seen of its TTL. Releases before 0.6 cannot read that."""
+        """Choose whether a key's state records what its deletes had seen of its TTL. Simulations turn this off."""
         self.keyspace.writes_lifetimes = enabled
-
-    def enable_recent_kinds(self):
-        """Allow keys of the types that the previous release cannot read."""
-        self.keyspace.writes_recent_kinds = True
 
     # ---- large deletes ----
 

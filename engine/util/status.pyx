@@ -163,10 +163,6 @@ cdef object _exception(int status):
             errors.TooManySiblingsError, "it has 100 values that its writer hasn't seen: read them, and write what is "
             "right with their context; nothing was changed"
         ),
-        Status.ERR_VERSION: (
-            errors.VersionError, "its type needs a newer cluster version: upgrade all nodes, and run `everwrite "
-            "upgrade finalize`; nothing was changed"
-        ),
         Status.ERR_MISSED: (errors.EverwriteError, "a block is being read from the disk"),
         Status.ERR_DRIFT: (errors.ClockDriftError, "a timestamp is too far ahead of this node's clock"),
     }

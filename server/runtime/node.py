@@ -567,7 +567,6 @@ def _open(config: NodeConfig) -> everwrite.Database:
         log_keep_seconds=config.log_keep_seconds,
         note_conflicts=config.conflicts_keep_bytes > 0,
         boot_id=current_boot_id(),
-        table_bytes=0,  # until the cluster version allows `enable_splitting`
     )
 
     def ask(origin: int, timestamp: int) -> PeerAnswers:

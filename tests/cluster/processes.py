@@ -385,6 +385,19 @@ class Region:
             node.end()
 
 
+def add_witness(folder: Path, regions: Sequence[Region]) -> Node:
+    """The witness of the regions in `folder`, not yet started. Their nodes know it from their next start on."""
+    (folder / "witness-0").mkdir()
+    files = certs.make_node(folder / "certs", region="witness", node="witness-0")
+    keys = f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"
+    options = "--region=witness", "--node=witness-0", "--roles=witness", *keys
+    witness = Node(folder / "witness-0", *options, region="witness")
+    for region in regions:
+        for node in region.nodes:
+            node.options.append(f"--witness=witness@{HOST}:{witness.peer_port}")
+    return witness
+
+
 class Lab:
     """`everwrite lab` on free ports: three regions, with one node each unless told otherwise."""
 

@@ -172,10 +172,9 @@ def restart(run, rng):
     cluster.stop(cluster.up())
     cluster.start(cluster.nodes)
     checkpoint(run)
-    if cluster.get(cluster.first_up(), "/v1/cluster")["upgrade"]["cluster_version"] != "0.5":
-        # A node copies the others' events once it has reconnected to them.
-        for node in cluster.nodes:
-            until(partial(_has_both_starts, cluster, node), f"the history has both starts of {node.name}")
+    # A node copies the others' events once it has reconnected to them.
+    for node in cluster.nodes:
+        until(partial(_has_both_starts, cluster, node), f"the history has both starts of {node.name}")
 
 
 def _has_both_starts(cluster, node):

@@ -10,7 +10,6 @@ import msgspec
 
 import everwrite
 from everwrite.server.common.placement.file import RingFile
-from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from tests.cluster.processes import HOST, Node, client, running_node
 from tests.cluster.processes import everwrite as run_cli
 from tests.golden.make import show
@@ -35,7 +34,7 @@ def make_upgraded(folder: Path) -> dict[str, Any]:
     with everwrite.open(folder / "data") as db:
         db.hyperloglog(b"sketch:everwrite").add(*map(str.encode, ITEMS))
         db.map(b"spanning").set({b"%03d" % number: b"%d " % number * 50 for number in range(200)})
-    RingFile(folder / "data", "features").save(msgspec.msgpack.encode(ALL_FEATURES))  # as release 0.4 leaves it
+    RingFile(folder / "data", "features").save(msgspec.msgpack.encode(0x0B55_2BFF))  # as release 0.4 leaves it
     with (
         running_node(folder) as node,
         node.wait_ready().client() as source,

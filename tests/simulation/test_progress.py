@@ -11,6 +11,7 @@ from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, 
 from everwrite.server.control.region_health.health_signals import LocalEvidence
 from everwrite.server.replication.leadership import machine
 from everwrite.server.replication.protocol.catchup.interleaved_resync import InterleavedResync
+from everwrite.server.replication.replicator.replication import Replicator
 from tests.simulation.checkers.progress import BOUND_SECONDS, Stalled
 from tests.simulation.harness.cluster import ClusterNode
 from tests.simulation.harness.disks import EngineDisk
@@ -93,7 +94,8 @@ def test_writes_do_not_wait_for_a_resync_from_another_region(version, down: int,
 
 @pytest.fixture
 def blocking_resyncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in release 0.5, a leader resyncs its followers in place of its log, which can stop its commits for good."""
+    """A leader resyncs its followers in place of its log, which can stop its commits for good."""
+    monkeypatch.setattr(Replicator, "_can_record", lambda _replicator: False)
     monkeypatch.setattr(InterleavedResync, "helps", lambda _error: False)
 
 
@@ -109,33 +111,24 @@ def stalled_region() -> Returning:
     raise AssertionError("no seed stalls")
 
 
-def keep_leaders(monkeypatch: pytest.MonkeyPatch, *, deposing: bool) -> None:
-    monkeypatch.setattr(machine, "STEP_DOWN", math.inf)
-    if not deposing:
-        monkeypatch.setattr(machine, "DEPOSE", (math.inf, math.inf))
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("blocking_resyncs")
-@pytest.mark.parametrize("steps_down", [True, False], ids=["steps down", "is deposed"])
-def test_a_leader_that_cannot_commit_is_replaced(steps_down: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not steps_down:
-        keep_leaders(monkeypatch, deposing=True)
+def test_a_leader_that_cannot_commit_is_replaced() -> None:
     scenario = stalled_region()
     stuck, start = scenario.leader(), scenario.world.now
     while not scenario.commits():
         assert not any(node.replicator.leases.stalled for node in scenario.near), "the region counts as unhealthy"
         scenario.wait(0.25)
-    assert scenario.world.now - start < (6.0 if steps_down else 8.0)
+    assert scenario.world.now - start < 6.0
     assert scenario.leader() is not stuck
-    assert ("commit_stalled" in stuck.errors) == steps_down
+    assert "commit_stalled" in stuck.errors
     scenario.finish()
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("blocking_resyncs")
 def test_every_node_and_the_simulator_notice_a_region_that_cannot_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    keep_leaders(monkeypatch, deposing=False)
+    monkeypatch.setattr(machine, "STEP_DOWN", math.inf)
     scenario = stalled_region()
     with pytest.raises(Stalled, match="no leader has committed"):
         scenario.wait(BOUND_SECONDS)

@@ -46,7 +46,7 @@ def arguments_in(record: bytes) -> list[bytes]:
 
 
 def alias_record(target: bytes) -> bytes:
-    """The stored form of an alias of the index `target`. It needs the cluster version 0.6."""
+    """The stored form of an alias of the index `target`."""
     return _ALIAS + msgspec.msgpack.encode(target)
 
 

@@ -55,9 +55,6 @@ cdef void reply_status(Reply* reply, int status) noexcept nogil:
     elif status == Status.ERR_TOO_MANY:
         reply_error(reply, b"SIBLINGS the key has 100 values that this write hasn't seen; nothing was changed: read "
                     b"them with EW.SIBLINGS and write what is right with EW.RESOLVE")
-    elif status == Status.ERR_VERSION:
-        reply_error(reply, b"ERR this data type needs a newer cluster version: upgrade all nodes, and run `everwrite "
-                    b"upgrade finalize`; nothing was changed")
     elif status == Status.ERR_NO_RIGHTS:
         reply_error(reply, b"NORIGHTS this node may not take so much of the bounded counter now; nothing was changed. "
                     b"If others have rights left they were asked for some: try again in a moment")

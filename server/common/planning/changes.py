@@ -11,7 +11,6 @@ from everwrite.server.common.placement.residency import NO_PLAN, ResidencyPlan
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_settings import Settings, changed
 from everwrite.server.common.settings.instance_settings import Instance
-from everwrite.server.common.settings.version import RELEASE, Release
 from everwrite.server.common.settings.witness_settings import NO_WITNESS
 
 __all__ = ["Change", "Conditions", "moved_databases"]
@@ -67,7 +66,6 @@ class Conditions(NamedTuple):
         region: The node's own.
         tunnelled: The regions that it reaches through Kafka.
         witness: The node's own setting.
-        version: The cluster version.
     """
 
     residency: ResidencyPlan = NO_PLAN
@@ -78,7 +76,6 @@ class Conditions(NamedTuple):
     region: str = ""
     tunnelled: Collection[str] = ()
     witness: str = NO_WITNESS
-    version: Release = RELEASE
 
 
 def moved_databases(homes: Mapping[bytes, Home], before: Settings, after: Settings) -> dict[bytes, Home]:

@@ -11,7 +11,7 @@ from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_settings import Value, regional_prefixes
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.common.settings.residency_settings import named_regions
-from everwrite.server.common.settings.witness_settings import WITNESS_PATH, WITNESS_SINCE, witness_in
+from everwrite.server.common.settings.witness_settings import WITNESS_PATH, witness_in
 
 __all__ = ["VOTERS_MIN", "failover_obstacle", "unmet_preconditions"]
 
@@ -62,9 +62,7 @@ def _of_witness(before: ClusterState, after: ClusterState, now: Conditions) -> I
     witness = witness_in(after.settings, now.witness)
     away = {*now.unreachable} & {*before.regions}
     is_needed = any(home.automatic for home in (after.homes or {}).values())
-    if now.version < WITNESS_SINCE:
-        yield f"a witness needs cluster version {WITNESS_SINCE}: run `everwrite upgrade finalize` first"
-    elif witness is not None and witness.region in (*before.regions, *before.expelled):
+    if witness is not None and witness.region in (*before.regions, *before.expelled):
         yield f"{WITNESS_PATH}: {witness.region} is a data region, or was one: the witness needs a name of its own"
     elif away and witness_in(before.settings, now.witness) not in (None, witness):
         yield f"while {min(away)} is unreachable, the majority needs the present witness: wait for it, or expel it"
@@ -73,7 +71,7 @@ def _of_witness(before: ClusterState, after: ClusterState, now: Conditions) -> I
 
 
 def _electors(state: ClusterState, now: Conditions) -> list[str]:
-    witness = witness_in(state.settings, now.witness) if now.version >= WITNESS_SINCE else None
+    witness = witness_in(state.settings, now.witness)
     return [*state.regions, *([witness.region] if witness else ())]
 
 

@@ -6,16 +6,13 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from everwrite.server.common.settings.version import Release
 from everwrite.server.common.util.addresses import NAME_PATTERN, split_address
 
-__all__ = ["NO_WITNESS", "WITNESS_ALLOWED", "WITNESS_PATH", "WITNESS_SINCE", "WitnessAddress", "witness_in"]
+__all__ = ["NO_WITNESS", "WITNESS_ALLOWED", "WITNESS_PATH", "WitnessAddress", "witness_in"]
 
 WITNESS_PATH: Final = "replication.witness"
 NO_WITNESS: Final = "none"
 WITNESS_ALLOWED: Final = f"REGION@HOST:PORT, or {NO_WITNESS}"
-# The first cluster version at which voters may include a witness.
-WITNESS_SINCE: Final = Release(0, 6)
 
 
 class WitnessAddress(NamedTuple):

@@ -17,7 +17,6 @@ class RefusalText(enum.StrEnum):
     UNFILLED = "it does not have all keys of its partitions"  # another replica has to run the job
     NO_MAJORITY = "a majority of the regions"  # is reachable to change the configuration
     NEEDS_KEEPER = ".keeper="  # a prefix that has keys is to become regional
-    UNKNOWN_STATE = "ERR STATE takes"  # the node's EW.CHANGES lacks this form of state
 
     def occurs_in(self, refusal: object) -> bool:
         """Whether a text or an exception has these words."""

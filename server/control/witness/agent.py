@@ -11,7 +11,7 @@ import trio
 
 from everwrite.errors import PeerError
 from everwrite.server.common.settings.global_config import WITNESS_NODE
-from everwrite.server.common.settings.witness_settings import WITNESS_SINCE, WitnessAddress, witness_in
+from everwrite.server.common.settings.witness_settings import WitnessAddress, witness_in
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, HealthReport
 from everwrite.server.control.witness.messages import Poll, PollReply, WitnessView, digest_of
@@ -53,7 +53,7 @@ class WitnessAgent:
         regions: Callable[[], Collection[str]],
     ) -> None:
         self._config, self._link, self._configuration, self._homes = config, link, configuration, homes
-        self._membership, self._version = replicator.membership, replicator.version
+        self._membership = replicator.membership
         self._health, self._regions = health, regions
         self._named: WitnessAddress | None = None
         self._used: WitnessAddress | None = None  # `_named`, unless there is an `_obstacle`
@@ -61,7 +61,6 @@ class WitnessAgent:
         self._error = CONNECTING
         self._reply: PollReply | None = None
         configuration.followers.append(lambda _settings: self._follow())
-        replicator.version.watchers.append(self._follow)
         replicator.ring_watchers.append(self._follow)
         replicator.hello_checks.append(self._check_hello)
         self._follow()
@@ -91,8 +90,6 @@ class WitnessAgent:
                 await trio.sleep(REDIAL_SECONDS)
 
     def _obstacle(self) -> str:
-        if self._version.current.release < WITNESS_SINCE:
-            return f"a witness needs cluster version {WITNESS_SINCE}: run `everwrite upgrade finalize`"
         if self._named is not None and self._named.region in self._membership.rings():
             return "a data region has its name: give the witness another one"
         return "" if self._config.certs else "this node has no certificates"

@@ -15,7 +15,6 @@ __all__ = ["CommitWatch"]
 UNIT_SECONDS_MIN: Final = 2.0
 # The reactions to a stall. Each has time to work before the next one.
 STEP_DOWN: Final = 2.0  # the leader hands over
-DEPOSE: Final = (3.0, 6.0)  # between these, the other replicas refuse the leader their grants
 UNHEALTHY: Final = 4.5  # the node reports the fault
 
 

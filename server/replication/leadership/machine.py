@@ -32,11 +32,9 @@ from functools import reduce
 from operator import or_
 from typing import Final
 
-import msgspec
-
 from everwrite.api.database import Database
 from everwrite.replica.store import take_timestamp
-from everwrite.server.replication.leadership.commit_watch import DEPOSE, STEP_DOWN, UNHEALTHY, CommitWatch
+from everwrite.server.replication.leadership.commit_watch import STEP_DOWN, UNHEALTHY, CommitWatch
 from everwrite.server.replication.leadership.election import Election
 from everwrite.server.replication.leadership.grantor import Grantor
 from everwrite.server.replication.leadership.hold_down import HoldDown
@@ -210,9 +208,7 @@ class Leases:
         standing = self._election.standing
         if isinstance(message, LeaseRequest):
             self._commits.heard(hello.node, hello.origin, message.issued)
-            if deposes := message.willing and self._deposes(now, hello.origin):
-                message = msgspec.structs.replace(message, willing=False)
-            grant = self._grant(now, hello.node, hello.origin, message, refuses=deposes)
+            grant = self._grant(now, hello.node, hello.origin, message)
             self._send(link, grant)
             dropped = self._leaders.announce(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
             self._election.released(dropped)
@@ -311,12 +307,12 @@ class Leases:
 
     # -- as a grantor ------------------------------------------------------------------------------
 
-    def _grant(self, now: float, node: str, origin: int, request: LeaseRequest, *, refuses: bool = False) -> LeaseGrant:
-        """Answer the lease request of `node`, which may be this one. With `refuses`, grant nothing."""
+    def _grant(self, now: float, node: str, origin: int, request: LeaseRequest) -> LeaseGrant:
+        """Answer the lease request of `node`, which may be this one."""
         assert self._sets is not None
         wanted = decode_mask(request.wanted) & self._sets.all
         # A ceiling far in the future would keep every successor waiting.
-        if refuses or max(request.ceiling, request.issued) > self._highest_ceiling():
+        if max(request.ceiling, request.issued) > self._highest_ceiling():
             granted = fresh = 0
         else:
             granted, fresh = self._grantor.request(now, origin, wanted, request.ceiling, request.issued)
@@ -338,19 +334,6 @@ class Leases:
             known=self.positions.known() if settled else None,
             prefixes=self.positions.prefixes() if request.positions else None,
         )
-
-    def _deposes(self, now: float, origin: int) -> bool:
-        """Whether to refuse the leader `origin` its grants, because it fails to commit and has not stepped down.
-
-        A leader of release 0.5 never steps down for that reason. This node refuses only if it could succeed the leader,
-        and only briefly, since it may be that no node can take over.
-        """
-        overdue = self._commits.unexcused(now, DEPOSE[0]) & ~self._commits.unexcused(now, DEPOSE[1])
-        if not overdue or self._tenures is None or not self._willing():
-            return False
-        ledger = self._tenures.ledger
-        overdue &= self._able() & sum(mask for tenure, mask in ledger.tenures.items() if tenure.origin == origin)
-        return self._store.applied.get(origin, 0) >= ledger.commit_position(origin, overdue) > 0
 
     def _highest_ceiling(self) -> int:
         """The highest ceiling that this node accepts now: its wall clock, plus the allowed drift and one duration."""

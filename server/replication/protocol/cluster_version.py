@@ -2,7 +2,9 @@
 
 Invariants:
 - The version only rises, and an established one only through `finalize` at some node.
-- A version is on disk before it is used or sent, and precedes on every link whatever is written under it.
+- It is at least `PREVIOUS_RELEASE`. An older directory counts as raised to that, but its file changes only once the
+  node has met its cluster: a node that was upgraded too early can then rejoin it on the previous release.
+- A later version is on disk before it is used or sent, and precedes on every link whatever is written under it.
 - Every connected peer runs a release that supports this node's version.
 """
 
@@ -17,7 +19,7 @@ from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, Release
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.ring.membership import Link, Membership
-from everwrite.server.replication.protocol.version_file import OLDEST_VERSION, load_version, save_version
+from everwrite.server.replication.protocol.version_file import load_version, save_version
 from everwrite.server.replication.protocol.wire.messages import Basis, Hello, Version, VersionNews
 
 __all__ = ["ClusterVersion"]
@@ -57,8 +59,11 @@ class ClusterVersion:
         self._waiting: list[tuple[Release, Callable[[], None]]] = []
         self.watchers: list[Callable[[], None]] = []  # called after each change of `current`
         stored = load_version(storage) if storage is not None else Version(RELEASE, Basis.ESTABLISHED)
-        # A new node may be joining a cluster of any version.
-        self.current = stored or Version(OLDEST_VERSION, Basis.NEW if is_new else Basis.ASSUMED)
+        if is_new:  # it may be joining a cluster of either version
+            default = Version(PREVIOUS_RELEASE, Basis.NEW)
+        else:
+            default = Version(PREVIOUS_RELEASE, Basis.ASSUMED, has_old_sketches=True)
+        self.current = stored or default
         self._initial = self.current
         self._is_saved = False
 
@@ -75,13 +80,13 @@ class ClusterVersion:
 
     def review(self, now: float) -> None:
         """Follow the rings and links. Call it before the node's first write, and after each change of them."""
-        if not self._is_saved:
+        if not self._is_saved and (self.current.basis is Basis.NEW or self._has_met_cluster()):
             self._save(self.current)
             self._is_saved = True
         if self.current.basis is Basis.NEW and self._is_cluster_new():
             self._advance(now, Version(min([RELEASE, *self._peer_releases()]), Basis.ESTABLISHED))
         elif self.current.basis is Basis.ASSUMED and self._has_met_cluster():
-            self._advance(now, Version(self.current.release, Basis.ESTABLISHED))
+            self._advance(now, Version(self.current.release, Basis.ESTABLISHED, self.current.has_old_sketches))
 
     def check(self, now: float, link: Link, hello: Hello) -> None:
         """Adopt the version in a hello. Raises `PeerError` if the peer cannot be in one cluster with this node."""
@@ -122,8 +127,8 @@ class ClusterVersion:
         if release is None or release < PREVIOUS_RELEASE:
             return (
                 f"{who} runs a release before {PREVIOUS_RELEASE}, which cannot run beside {RELEASE}. Upgrade one "
-                f"release at a time: first run {PREVIOUS_RELEASE} on every node. Or stop all nodes, and then start "
-                f"them on {RELEASE}"
+                f"release at a time: first run {PREVIOUS_RELEASE} on every node, and finalize it. Or stop all nodes, "
+                f"and then start them on {RELEASE}"
             )
         if release < self.current.release:
             return (
@@ -138,6 +143,15 @@ class ClusterVersion:
             raise PeerError(
                 f"{who} needs cluster version {theirs.release}, and {own} runs release {RELEASE}: upgrade it, one "
                 "release at a time",
+                cause=REFUSAL_CAUSE,
+            )
+        if theirs.release < PREVIOUS_RELEASE:
+            if theirs.basis < Basis.ESTABLISHED:
+                return  # the peer is new or has lost its file, and adopts this node's version
+            raise PeerError(
+                f"{who} has cluster version {theirs.release}, and release {RELEASE} needs {PREVIOUS_RELEASE}. Start "
+                f"{own} on release {PREVIOUS_RELEASE}, and run `everwrite upgrade finalize` before upgrading it. Or "
+                f"stop all nodes, and then start them on {RELEASE}",
                 cause=REFUSAL_CAUSE,
             )
         lower, higher = sorted((self.current, theirs))

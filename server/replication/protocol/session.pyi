@@ -46,7 +46,6 @@ class Session:
         ring: tuple[tuple[str, ...], bytes, bytes],
         route: Route = ...,
         system_ms: int = 0,
-        features: int = 0,
         placement: tuple[bytes, bool, int] = (b"", False, 0),
         address: str = "",
         scoped: bool = False,

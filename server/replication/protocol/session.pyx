@@ -121,13 +121,13 @@ cdef class Session:
         return dead_at if self.hello is None else min(dead_at, self.heartbeat_at + settings.heartbeat_interval)
 
     def greeting(
-        self, own, store, applied, software, ring, route=messages.Route.DIRECT, system_ms=0, features=0,
+        self, own, store, applied, software, ring, route=messages.Route.DIRECT, system_ms=0,
         placement=(b"", False, 0), address="", scoped=False, residency=b"", versions=(None, None),
     ):
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = messages.Hello(
             messages.PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
-            dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms, features=features,
+            dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms,
             placement=placement[0], provisional=placement[1], address=address, ordered_pins=placement[2],
             scoped=scoped,
             residency=residency, release=versions[0], version=versions[1], transfers=store.unfinished_transfers(),

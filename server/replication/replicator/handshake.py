@@ -25,7 +25,6 @@ from everwrite.server.replication.protocol.ring.placement_agreement import Place
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.replication.protocol.wire.messages import (
     Hello,
     Refetched,
@@ -177,7 +176,7 @@ class Handshake:
         ring = self.membership.greeting()
         frame = session.greeting(
             self.identity, store, applied, self.software, ring, link.route, self.driver.unconfirmed_ms(),
-            ALL_FEATURES, self.placement.greeting(), self.peers.own_address, self.peers.own_scoped,
+            self.placement.greeting(), self.peers.own_address, self.peers.own_scoped,
             residency=self.membership.residency.greeting(), versions=(RELEASE, self.version.current),
         )  # fmt: skip
         self.path.send(link, [frame])

@@ -26,7 +26,6 @@ from everwrite.server.common.placement.driver import Request
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import MESH, Topology
-from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.leadership.tenures import Tenures
@@ -191,7 +190,7 @@ class Replicator:
         )
         self.hub_routes: Gateways | None = None  # for the data path, while changes pass through other regions
         self._backfills = Backfills(self._gateways, path.send)
-        self._log_order = LogOrder(store, identity.region, self._backfills, self._emit, self._unsteady)
+        self._log_order = LogOrder(store, setup.database, identity.region, self._backfills, self._emit, self._unsteady)
         self._fill_horizon = FillHorizon(store)
         self.refetches = RefetchSource(self.membership, is_damaged)
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region, self._fill_horizon)
@@ -200,9 +199,6 @@ class Replicator:
             is_new=not origin_names(store), joins=setup.joins,
         )  # fmt: skip
         self.recording = StateRecording(store, self.membership, path.links, self._can_record, self._unsteady)
-        self.version.once_at(Release(0, 6), self.recording.enable)
-        if (database := setup.database) is not None:
-            self.version.once_at(Release(0, 6), lambda: self._log_order.enable_lookahead(database))
         self.tenures: Tenures | None = None
         holder = Holder(identity.node, self.settings.lease_duration)
         if setup.version is not None and setup.database is not None:

@@ -64,17 +64,13 @@ class StateRecording:
         self.uncommitted = False
         self._store, self._database, self._membership, self._links = store, membership.database, membership, links
         self._can_record, self._on_batch = can_record, on_batch
-        self._is_enabled = self._is_recording = False
+        self._is_recording = False
         self._resyncs: dict[int, _Resync] = {}  # that have advanced within `TURN_SECONDS`, by id
         self._received: dict[Receiver, int] = {}  # the id of the resync that each link is recording
         self._replayed: dict[Receiver, int] = {}  # and of the one whose records it has brought last
         # Resyncs with a batch that was not recorded. After a restart, a replica might not notice that it lacks it.
         self._unrecorded: deque[int] = deque(maxlen=UNRECORDED_MAX)
         self._join_at = self._review_at = math.inf
-
-    def enable(self) -> None:
-        """All nodes can read records from now on."""
-        self._is_enabled = True
 
     @property
     def applier(self) -> Callable[[Receiver, bytes], object] | None:
@@ -105,7 +101,7 @@ class StateRecording:
         """Follow the ring, and pause or resume the resyncs."""
         if self._database is None:
             return
-        if (records := self._is_enabled and self._can_record()) != self._is_recording:
+        if (records := self._can_record()) != self._is_recording:
             self._is_recording = records
             set_recording(self._database, records)
         if self._join_at == math.inf and has_deferred_joins(self._database):

@@ -59,8 +59,7 @@ class Layout(NamedTuple):
 class HomeTable:
     """The table of a node in `region`. `configured`: the home of each bucket. `clock` times the leases, in seconds.
 
-    `residency` says which regions store the keys of each row; by default all do. `reports_sync()`: whether all nodes
-    report on the regions that are in sync with their homes (in_sync.py).
+    `residency` says which regions store the keys of each row; by default all do.
     """
 
     def __init__(
@@ -72,10 +71,9 @@ class HomeTable:
         *,
         residency: Residency | None = None,
         is_sharded: Callable[[str], bool] = lambda _region: False,
-        reports_sync: Callable[[], bool] = lambda: True,
     ) -> None:
         self.residency = Residency.without_rules(region) if residency is None else residency
-        self.is_sharded, self.reports_sync = is_sharded, reports_sync
+        self.is_sharded = is_sharded
         self._clock = clock
         self._store = store
         self.region = region
@@ -210,7 +208,7 @@ class HomeTable:
         if move.has_witness:
             return True
         plan = self.residency.plan
-        return self.reports_sync() and not all(plan.can_relay(move.prefix, home, each, region) for each in move.voters)
+        return not all(plan.can_relay(move.prefix, home, each, region) for each in move.voters)
 
     def measured_regions(self, move: Move) -> list[str]:
         """The regions that `must_be_in_sync` to follow the home of a move."""

@@ -17,13 +17,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from everwrite.crdt.tokens import lack_of
-from everwrite.server.common.settings.version import Release
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 
-__all__ = ["LAG_SECONDS_MAX", "SYNC_REPORTS_SINCE", "SyncMeter", "SyncReports"]
+__all__ = ["LAG_SECONDS_MAX", "SyncMeter", "SyncReports"]
 
-SYNC_REPORTS_SINCE: Final = Release(0, 6)
 LAG_SECONDS_MAX: Final = 5.0
 # Nodes report on their own logs, each once a second. One node's good report must not hide another's bad one.
 AGREEMENT_SECONDS: Final = 2.0

@@ -110,9 +110,8 @@ class HomeHolder:
         self._meter = (self._meter or SyncMeter(now)) if successors else None
         if not (moves := [*request.wanted, *request.polled, *probed]):
             return None
-        if self._table.reports_sync() or any(move.has_witness for move in moves):
-            in_sync = self._meter.report(now, successors) if self._meter else {}
-            request = replace(request, region=self._region, in_sync=in_sync)
+        in_sync = self._meter.report(now, successors) if self._meter else {}
+        request = replace(request, region=self._region, in_sync=in_sync)
         is_settled = not probed and request.in_sync.keys() == successors and all(map(self._table.holds_lease, moves))
         interval = RENEW_SECONDS if is_settled else TICK_SECONDS
         if request == self._last.request and now < self._last.sent_at + interval - TICK_SECONDS / 2:

@@ -10,7 +10,7 @@ from everwrite.replica.store import clock_of
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.policies import Policies
-from everwrite.server.common.settings.version import Release, software_version
+from everwrite.server.common.settings.version import software_version
 from everwrite.server.common.util.fair_shares import Overuse
 from everwrite.server.control.healing.healer import Healer, HealingRecord, TableDamage
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
@@ -69,10 +69,6 @@ class Core:
         )
         self.replicator.peers.own_address = announced_address(config)
         self.clock.check()
-        self.replicator.version.once_at(Release(0, 5), store.enable_splitting)
-        self.replicator.version.once_at(Release(0, 5), store.enable_json_runs)
-        self.replicator.version.once_at(Release(0, 6), store.enable_lifetime_records)
-        self.replicator.version.once_at(Release(0, 6), store.enable_recent_kinds)
         self.membership = self.replicator.membership
         self.healer = Healer(config, store, self.replicator, damage, healing or HealingRecord())
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol import effects
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
@@ -35,7 +34,4 @@ class Events:
         core.replicator.filling.watch_entries(redis.frontend.scripts.invalidate)
         routing.subscribe(messaging.transport)
         messaging.transport.subscribe(effects.PubSubReceived, messaging.pubsub.received)
-        version = core.replicator.version
-        redis.control.add(
-            feed_commands(self.feed.subscriptions, redis.access, lambda: version.current.release >= Release(0, 5))
-        )
+        redis.control.add(feed_commands(self.feed.subscriptions, redis.access))

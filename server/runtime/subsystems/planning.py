@@ -46,7 +46,7 @@ def assemble_planner(
         tunnelled = [*filter(is_tunnelled, core.reachable_members())]
         return Conditions(
             membership.residency.plan, residency.can_withdraw(), residency.stranded(), unreachable, topology,
-            config.region, tunnelled, config.witness, core.replicator.version.current.release,
+            config.region, tunnelled, config.witness,
         )  # fmt: skip
 
     return Planner(

@@ -12,10 +12,8 @@ from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.token_keys import SessionTokens
-from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.requests.homes.home_table import HomeTable
-from everwrite.server.requests.homes.in_sync import SYNC_REPORTS_SINCE
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.reactor.frontend import Frontend
@@ -40,7 +38,6 @@ def home_table_of(core: Core) -> HomeTable:
         trio.current_time,
         residency=core.membership.residency,
         is_sharded=lambda name: (ring := core.membership.ring_of(name)) is not None and ring.sharded,
-        reports_sync=lambda: core.replicator.version.current.release >= SYNC_REPORTS_SINCE,
     )
 
 
@@ -112,7 +109,7 @@ class RedisServer:
     def _follow_version(self, core: Core) -> None:
         version = core.replicator.version.current
         hashes = "everwrite,redis" if version.has_old_sketches else "redis,everwrite"
-        if version.release >= Release(0, 5) and self._hash_fields.get("hyperloglog_hashes") != hashes:
+        if self._hash_fields.get("hyperloglog_hashes") != hashes:
             register_access.allow_redis_hash(self.store, by_default=not version.has_old_sketches)
             self._hash_fields["hyperloglog_hashes"] = hashes
 

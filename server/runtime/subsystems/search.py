@@ -44,7 +44,6 @@ def assemble_search(
     host = SearchHost(
         core.store, redis.frontend, redis.access.directory, routing.coordination, routing.remote, scattering.listings,
         scattering.sweeps, sessions, routing.residency, routing.pace,
-        release=lambda: core.replicator.version.current.release,
         foreign_stores=foreign_stores,
         is_running=lambda: node.state == "ready",
         has_caught_up=lambda: node.state == "ready" and not failover.readiness.reasons(),

@@ -12,7 +12,6 @@ from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.coverage import Coverage, scopes_in
-from everwrite.server.common.settings.version import Release
 from everwrite.server.common.util.addresses import is_loopback
 from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.control.healing.manual_repair import ManualRepair
@@ -180,10 +179,7 @@ class Web:
             ),
         )
         self.inspector.topics["transfers"] = self.transfers.state
-        version = core.replicator.version
-        redis.control.add(
-            transfer_commands(self.transfers, store, self.access, lambda: version.current.release >= Release(0, 6))
-        )
+        redis.control.add(transfer_commands(self.transfers, store, self.access))
         self.operations = Operations(*regions.operations.runners, self.pinning, *self.transfers.runners)
         self.history = History(self, self.inspector, self.homes.table)
         self.address_lookup = AddressLookup(core.replicator.peers, self.inspector)

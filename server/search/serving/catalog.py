@@ -18,7 +18,6 @@ from everwrite.server.commands.handlers.index_catalog import (
 )
 from everwrite.server.commands.resp.arguments import OK, CommandError, shown
 from everwrite.server.commands.resp.resp import encode
-from everwrite.server.common.settings.version import Release
 from everwrite.server.search.messages import Context
 from everwrite.server.search.querying.options import TIMEOUT_MS_MAX
 from everwrite.server.search.schema.chinese import CHINESE, dictionary_version
@@ -58,10 +57,6 @@ class CatalogCommand:
         self._check_keys(record, READ)
         if parse_definition(self.command[2:]).language == CHINESE:
             dictionary_version()  # raises without the library
-            if self.host.release() < Release(0, 6):
-                raise CommandError(
-                    "ERR LANGUAGE chinese needs release 0.6 on all nodes: run `everwrite upgrade finalize`"
-                )
         if (present := await self._put(name, b"", record)) is None:
             return encode(OK)
         if alias_target(present) is not None:
@@ -116,8 +111,6 @@ class CatalogCommand:
         return encode(OK)
 
     async def _point(self, *, replaces: bool) -> bytes:
-        if self.host.release() < Release(0, 6):
-            raise CommandError("ERR aliases need release 0.6 on all nodes: run `everwrite upgrade finalize`")
         alias, name = _checked_name(self.command[1], "an alias"), self.command[2]
         if not (record := await self._get(name)) or alias_target(record) is not None:
             raise CommandError("Unknown index name (or name is an alias itself)")

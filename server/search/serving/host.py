@@ -10,7 +10,6 @@ if TYPE_CHECKING:
 
     from everwrite.api.database import Database
     from everwrite.server.commands.auth.directory import Directory
-    from everwrite.server.common.settings.version import Release
     from everwrite.server.replication.replicator.background_pace import BackgroundPace
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.homes.residency_gate import ResidencyGate
@@ -29,7 +28,6 @@ class SearchHost:
     """What search needs of its node.
 
     Attributes:
-        release: Gives the cluster version.
         foreign_stores: Gives the store ids of other regions' nodes.
         is_running: Tells whether the node has started, and is not stopping.
         has_caught_up: Tells whether the node is ready, apart from its indexes.
@@ -48,7 +46,6 @@ class SearchHost:
     sessions: Sessions
     residency: ResidencyGate
     pace: BackgroundPace
-    release: Callable[[], Release]
     foreign_stores: Callable[[], frozenset[int]]
     is_running: Callable[[], bool]
     has_caught_up: Callable[[], bool]

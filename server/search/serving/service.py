@@ -26,7 +26,6 @@ from everwrite.server.commands.handlers.command_table import GROUP_OF
 from everwrite.server.commands.handlers.index_catalog import catalog_items, flushed_indexes, index_records
 from everwrite.server.commands.resp.arguments import LATER, CommandError, shown
 from everwrite.server.commands.resp.resp import Raw
-from everwrite.server.common.settings.version import Release
 from everwrite.server.common.util.cadence import IDLE_SECONDS, next_beat, next_poll, poll_interval
 from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.search.indexing.checkpoints import Checkpoints
@@ -56,10 +55,6 @@ POLLING_PART_MAX: Final = 1 / 200
 # The libraries map about 360 MiB, most of it never used, and end the process if they cannot.
 LIBRARIES_ADDRESS_BYTES: Final = 448 << 20
 QUERY_BYTES_MIN: Final = 64 << 20
-NOT_UPGRADED: Final = (
-    "ERR search needs release 0.5 on all nodes: run `everwrite upgrade finalize`, "
-    "or in a new cluster wait until all regions have met"
-)
 
 _Task = Callable[[], Awaitable[bytes | None]]
 
@@ -144,8 +139,6 @@ class Search:
     # -- commands
 
     def _handle(self, client: Client, command: list[bytes]) -> object:
-        if self._host.release() < Release(0, 5):
-            raise CommandError(NOT_UPGRADED)
         if self._commands is None:
             return self._later(client, partial(self._begin_first, client, command))
         outcome = self._commands.begin(client, command)
@@ -252,8 +245,7 @@ class Search:
     async def _keep_checkpoints(self) -> None:
         while True:
             await (next_beat(1.0) if self._commands and self._commands.indexes.entries else next_poll(1.0))
-            # Release 0.5 would not delete them in an erasure.
-            if self._is_warm and self._host.release() >= Release(0, 6):
+            if self._is_warm:
                 await self._checkpointer.review(self._commands.indexes if self._commands else None)
 
     async def _keep_indexing(self) -> None:

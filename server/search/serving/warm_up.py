@@ -6,7 +6,6 @@ build at once. Once over, the warm-up does not return: a new index would otherwi
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -22,9 +21,6 @@ __all__ = ["WarmUp"]
 REASON: Final = "the node is building its search indexes, which other nodes of its region have"
 POLL_SECONDS: Final = 0.1
 ASK_SECONDS: Final = 2.0
-# Release 0.5 has no `search_serving`.
-_NOT_SERVING: Final = re.compile(rb"search_serving:0|search_indexes:0")
-_BUILDING: Final = re.compile(rb"search_indexes_building:[1-9]")
 
 
 class WarmUp:
@@ -69,7 +65,6 @@ class WarmUp:
             # A live node that does not answer is asked again.
             if not (text := (await receive.receive()).data):
                 return True
-            is_serving = b"search_serving:1" in text or not (_NOT_SERVING.search(text) or _BUILDING.search(text))
-            if is_serving and not text.startswith(b"-"):
+            if b"search_serving:1" in text:
                 return True
         return False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -14,7 +13,6 @@ from everwrite.feed.events import as_document, pack
 from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError, word
 from everwrite.server.common.util.fair_shares import host_of
-from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.services.feed.subscriptions import Subscription
 
 if TYPE_CHECKING:
@@ -44,8 +42,8 @@ _CODES: Final[dict[type[Exception], str]] = {
 }
 
 
-def feed_commands(subscriptions: Subscriptions, access: Access, is_finalized: Callable[[], bool]) -> Handlers:
-    """The handlers for `Control`. `is_finalized` tells that the cluster version is at least 0.5."""
+def feed_commands(subscriptions: Subscriptions, access: Access) -> Handlers:
+    """The handlers for `Control`."""
 
     def changes(client: Client, args: list[bytes]) -> object:
         options = _DEFAULTS | dict(zip(map(word, args[1::2]), args[2::2], strict=False))
@@ -60,12 +58,10 @@ def feed_commands(subscriptions: Subscriptions, access: Access, is_finalized: Ca
             raise CommandError("ERR SNAPSHOT takes NEVER, INITIAL or WHEN_NEEDED") from None
         ranges = word(options["state"]) == "mirror-ranges"
         if (state := "mirror" if ranges else word(options["state"])) not in ("delta", "full", "mirror"):
-            raise CommandError(f"{RefusalText.UNKNOWN_STATE} DELTA or FULL, or MIRROR for an export")
+            raise CommandError("ERR STATE takes DELTA or FULL, or MIRROR for an export")
         restated = _restated_keys(options["restate"])
         if options["prefix"] if state == "mirror" else restated:
             raise CommandError("ERR STATE MIRROR excludes PREFIX, and RESTATE needs it")
-        if state == "mirror" and not is_finalized():
-            raise CommandError("ERR a live export needs cluster version 0.5: run `everwrite upgrade finalize`")
         selection = Selection(options["prefix"], client.database, state == "full", int(state == "mirror"), ranges)
         subscription = Subscription(
             client.user or DEFAULT, client.credential, selection, snapshot, host_of(client.address)

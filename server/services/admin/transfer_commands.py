@@ -25,10 +25,8 @@ if TYPE_CHECKING:
 __all__ = ["transfer_commands"]
 
 
-def transfer_commands(
-    transfers: Transfers, store: Database, access: Access, is_finalized: Callable[[], bool]
-) -> Handlers:
-    """The handlers for `Control`. `is_finalized` tells that the cluster version is at least 0.6."""
+def transfer_commands(transfers: Transfers, store: Database, access: Access) -> Handlers:
+    """The handlers for `Control`."""
 
     def survey(kinds: tuple[str, ...]) -> bytes:
         flushed_ms: dict[int, int] = {}
@@ -55,8 +53,6 @@ def transfer_commands(
                 raise CommandError(f"ERR {shown(args[0])} is only for: {', '.join(kinds)}")
             return name
 
-        if not is_finalized():
-            raise CommandError("ERR the cluster version is below 0.6: run `everwrite upgrade finalize`")
         with _as_replies():
             match word(args[1]), *args[2:]:
                 case ("survey",):

@@ -248,8 +248,7 @@ class Capacity:
         return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
 
     def _read_disks(self) -> list[Disk]:
-        version = self.info(b"server").get("everwrite_version", "")
-        if not version or version.startswith(("0.1.", "0.2.", "0.3.", "0.4.")):
+        if "everwrite_version" not in self.info(b"server"):
             return []
         [reply] = self._send([(b"EW.DISKS",)], None)
         if not isinstance(reply, bytes):

@@ -106,7 +106,7 @@ class Capture:
             backup = Backup(
                 layout.cluster, layout.region, layout.regions, layout.bits, cut_ms, lagging, sources,
                 count_keys(sources, positions), merge_flushes(*(position.flushes for position in positions)),
-                self._coverage(layout, [*before, *positions], cut_ms, lagging),
+                self._coverage([*before, *positions], lagging),
             )  # fmt: skip
             on_cut(backup)
             for source, missing in zip(sources, parts, strict=True):
@@ -122,11 +122,8 @@ class Capture:
         self._progress("backing up", self._total, self._total)
         return backup
 
-    def _coverage(self, layout: Layout, positions: list[Position], cut_ms: int, lagging: list[str]) -> Coverage:
+    def _coverage(self, positions: list[Position], lagging: list[str]) -> Coverage:
         reported = [each.coverage for each in positions if each.coverage]
-        if not reported:  # nodes before release 0.5
-            reached = {each: cut_ms for each in layout.regions if each not in lagging}
-            reported = [configured_coverage(self._nodes, layout, reached)]
         return replace(reduce(Coverage.meet, reported), lagging=tuple(lagging))
 
     def _open_snapshots(

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from everwrite.errors import ServerError
 from everwrite.server.commands.handlers.internal.erasures import Erasure, Order, Stage, orders_in
 
 if TYPE_CHECKING:
@@ -34,12 +33,7 @@ def erasures_of(nodes: Nodes) -> list[Order]:
 def record_erasures(nodes: Nodes, repository: Repository) -> None:
     """Copy a cluster's new erasures to a repository, so that they outlive the cluster. Raises an `EverwriteError`."""
     layout = nodes.layout()
-    try:
-        orders = erasures_of(nodes)
-    except ServerError:
-        if layout.may_predate_0_4:
-            return
-        raise
+    orders = erasures_of(nodes)
     recorded = repository.destination.sizes("erasures") if orders else {}
     for order in orders:
         if (name := f"erasures/{order.id}") not in recorded:

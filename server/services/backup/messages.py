@@ -25,9 +25,6 @@ __all__ = [
 ]
 
 READ_BYTES_MAX: Final = 1 << 20
-# The feature bits that say that all data nodes of a region or cluster run release 0.4 or later.
-_REGION_HAS_0_4: Final = 1 << 16
-_CLUSTER_HAS_0_4: Final = 1 << 20
 
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Size = Annotated[int, msgspec.Meta(ge=1, le=READ_BYTES_MAX)]
@@ -46,15 +43,7 @@ class Layout(msgspec.Struct, frozen=True):
     redis_port: int
     flushes: list[Flush] = []
     left_out: str = ""  # a warning about the keys that the region may not store
-    features: int = 0  # the bits of `ALL_FEATURES`
-
-    @property
-    def may_predate_0_4(self) -> bool:
-        """Whether a node of a release before 0.4 could execute the writes that are sent to this region."""
-        if len(self.stores) > len(self.holdings):
-            return not self.features & _CLUSTER_HAS_0_4
-        # The first region of a new cluster sets no cluster-wide bit until the others have started.
-        return not (self.features if len(self.holdings) == 1 else self.features & _REGION_HAS_0_4)
+    features: int = 0x0B55_2BFF  # without these bits, release 0.6 refuses to restore
 
 
 class Synchronize(msgspec.Struct, frozen=True, tag=True):
@@ -71,8 +60,7 @@ class Position(msgspec.Struct, frozen=True):
     """The log up to `log_end` has every update of `partitions` up to `complete_ms`, except those of `missing` regions.
 
     `run` names the node's process. Log positions mean nothing across runs, since a data directory may be rolled back.
-    `keys` counts the keys of its store. `erasures` changes with each erasure. Earlier releases omit the fields that
-    have a default.
+    `keys` counts the keys of its store. `erasures` changes with each erasure.
     """
 
     run: str

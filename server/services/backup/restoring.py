@@ -265,11 +265,6 @@ class Restore:
         operation: Operation,
     ) -> Result:
         """Restore into the cluster of `nodes`, whose clients by database `client_of` gives. Raises `EverwriteError`."""
-        if target.may_predate_0_4:
-            raise BackupError(
-                "not every node has started with release 0.4 or later, and earlier releases can drop restored TTLs, so "
-                "nothing was restored: upgrade all nodes to 0.4 first, or use `everwrite restore` of their release"
-            )
         for each in instances_in(nodes.settings()):
             if each.holder == target.region and each.alias in self.scope.databases:
                 raise BackupError(

@@ -7,7 +7,6 @@ from typing import Final
 __all__ = ["mixing_warning"]
 
 _WARNINGS: Final = {
-    ("everwrite", True): "{} HyperLogLogs will count their items again: run `everwrite upgrade finalize` first",
     ("everwrite,redis", True): "this cluster's own HyperLogLogs keep the hash function of release 0.4, so a union of "
     "one of them with one of the {} ones counts their common items twice",
     ("redis,everwrite", False): "some {} HyperLogLogs keep the hash function of release 0.4, so a union of one "

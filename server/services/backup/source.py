@@ -28,7 +28,6 @@ from everwrite.server.common.placement.ring import Ring, partitions_in
 from everwrite.server.common.settings.coverage import Coverage
 from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.replication.protocol.reports import known_stores
-from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.replication.protocol.wire.request_kinds import BACKUP, POSITIONS
 from everwrite.server.requests.rpc import rpc
 from everwrite.server.services.backup.messages import (
@@ -121,7 +120,7 @@ class BackupSource:
         regions = sorted(self._member_regions())
         return Layout(
             config.cluster, config.region, config.node, regions, ring.bits, holdings, stores, self._ports["redis"],
-            recent_flushes(self._store), self._membership.residency.left_out(), ALL_FEATURES,
+            recent_flushes(self._store), self._membership.residency.left_out(),
         )  # fmt: skip
 
     async def ask(self, node: str, request: Request) -> bytes:
@@ -148,7 +147,7 @@ class BackupSource:
         own = replace(self._coverage(), unfilled=False)
         filled = [each for each in positions if not (each.coverage and each.coverage.unfilled)]
         counted = filled if len({p for each in filled for p in each.partitions}) == ring.partitions else positions
-        parts = [each.coverage or replace(own, lagging=tuple(each.missing)) for each in counted]
+        parts = [each.coverage for each in counted if each.coverage]
         return replace(reduce(Coverage.meet, parts or [replace(own, lagging=own.regions)]), standbys=False)
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:

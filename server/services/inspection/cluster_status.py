@@ -10,7 +10,7 @@ import msgspec
 from everwrite.server.common.placement.residency import Rules, recovery_lag
 from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.presets.remedies import Race
-from everwrite.server.common.settings.version import Release
+from everwrite.server.common.settings.version import PREVIOUS_RELEASE, Release
 from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.control.witness.messages import WitnessView
 from everwrite.server.replication.protocol.peer import Refusal
@@ -134,8 +134,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     state: str | None = None
     reasons: list[str] = []
     version: str | None = None
-    release: Release = Release(0, 4)
-    cluster_version: Version = Version(Release(0, 4), Basis.ESTABLISHED)
+    release: Release = PREVIOUS_RELEASE
+    cluster_version: Version = Version(PREVIOUS_RELEASE, Basis.ESTABLISHED)
     address: str | None = None
     roles: list[str] = []
     at_ms: int | None = None

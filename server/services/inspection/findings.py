@@ -1,4 +1,4 @@
-"""What the checks of `problems.PROBLEMS` share. They read the document of `GET /v1/cluster`, of any release."""
+"""What the checks of `problems.PROBLEMS` share. They read the document of `GET /v1/cluster`."""
 
 from __future__ import annotations
 

@@ -256,8 +256,8 @@ class Inspector:
 
     async def poll(
         self, topic: str, argument_for: Callable[[str], int], kind: type[T], *, relayed: bool
-    ) -> dict[str, T | NodeReport]:
-        """The other nodes' answers about a topic, or their reports if their release does not know it.
+    ) -> dict[str, T]:
+        """The other nodes' answers about a topic.
 
         Unless `relayed`, only connected nodes are asked, which needs no search for routes.
         """
@@ -267,17 +267,16 @@ class Inspector:
             routes = {name: route for name, route in self._routes.items() if route}
         routes |= {name: (name,) for name in self.connected()}
 
-        async def ask(name: str, _seconds: float) -> T | NodeReport | Outcome:
+        async def ask(name: str, _seconds: float) -> T | Outcome:
             answer = await self._send(routes[name], _Query(topic=topic, argument=argument_for(name)), CALL_SECONDS)
             if isinstance(answer, Outcome):
                 return answer
             try:
-                found = msgspec.msgpack.decode(answer, type=bytes | NodeReport)
-                return found if isinstance(found, NodeReport) else msgspec.msgpack.decode(found, type=kind)
+                return msgspec.msgpack.decode(msgspec.msgpack.decode(answer, type=bytes), type=kind)
             except msgspec.DecodeError as error:
                 return Outcome(None, f"its answer is malformed: {error}")
 
-        replies: Replies[T | NodeReport] = await call_peers(ask, everybody(sorted(routes)))
+        replies: Replies[T] = await call_peers(ask, everybody(sorted(routes)))
         return replies.answers
 
     async def _ask_topic(self, route: Sequence[str], topic: str, kind: type[T]) -> T | Outcome:
@@ -317,11 +316,7 @@ class Inspector:
             nodes.sort(key=lambda name: name != f"{each}/{node}")
             replies = await call_peers(ask, InTurn(lambda: nodes), trio.current_time() + 2 * CALL_SECONDS)
             if replies.first is not None:
-                answer = msgspec.msgpack.decode(replies.first)
-                # Release 0.5 drops the cursor, also as a relay, and the answer is then that for the first page.
-                if cursor is not None and "fingerprint" in answer:
-                    return {"region": each, "error": "further pages need release 0.6 on all nodes"}
-                return {"region": each, "error": None, **answer}
+                return {"region": each, "error": None, **msgspec.msgpack.decode(replies.first)}
             reason = next((failure.refused for failure in replies.failures.values() if failure.refused), "")
             return {"region": each, "error": reason or "the region cannot be reached"}
 

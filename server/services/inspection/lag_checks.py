@@ -15,7 +15,7 @@ LOG_RATIO_MAX: Final = 0.5
 FSYNC_SECONDS_MAX: Final = 0.5
 # With this much sent and not acknowledged, the sender is not the bottleneck.
 UNACKED_BYTES_MANY: Final = 64 << 10
-# How `HealthAgent`, also of earlier releases, says that its region is behind another.
+# How `HealthAgent` says that its region is behind another.
 _LATE: Final = re.compile(r"[^:]*: writes made in (\S+) in the last \d+ s.*may be missing")
 
 # By name: what the status says, and its advice. `_diagnose` has the order in which they are ruled out.

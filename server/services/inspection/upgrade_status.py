@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE
+from everwrite.server.common.settings.version import RELEASE
 from everwrite.server.replication.protocol.wire.messages import Basis
 from everwrite.server.services.inspection.cluster_status import NodeReport, refusal_of
 
@@ -62,9 +62,8 @@ def upgrade_status(reports: Mapping[str, NodeReport | str]) -> UpgradeStatus:
         notice = "these nodes are new: they get their cluster version once the other nodes have connected"
     else:
         when = f"Once all nodes run {release}, end" if obstacles else "End"
-        previous = max(lowest.release, PREVIOUS_RELEASE)
         notice = (
-            f"the upgrade to {release} is not finalized: any node can return to release {previous}. "
+            f"the upgrade to {release} is not finalized: any node can return to release {lowest.release}. "
             f"{when} it with `everwrite upgrade finalize`"
         )
     return UpgradeStatus(str(lowest.release), str(release), lowest.release == release, nodes, obstacles, notice)

@@ -375,8 +375,6 @@ def why(key: str, database: int, address: str, output: str | None) -> None:
             for line in call_node(address, "GET", f"/v1/cluster/key?{query}")["rules"]:
                 echo_line(line)
         raise
-    if found.get("database", 0) != database:
-        raise ServerError(f"{address} runs a release that explains only database 0: upgrade it, or ask another node")
     if not as_text:
         click.echo(json.dumps(found, indent=2))
         return

@@ -172,8 +172,8 @@ def races(address: str) -> None:
     nodes = call_node(address, "GET", "/v1/cluster")["nodes"]
     found = sorted({race for node in nodes for race in msgspec.convert(node.get("races") or [], list[Race])})
     for node in nodes:
-        if not node["reachable"] or (node.get("unsafe_sharing") and not node.get("races")):
-            echo_line(f"LEFT OUT: node {node['node']} does not report, or runs an older release", err=True)
+        if not node["reachable"]:
+            echo_line(f"LEFT OUT: node {node['node']} does not report", err=True)
     for race in found:
         if not race.prefix:
             echo_line(f"LEFT OUT: races of the kind {race.kind} on keys without a common prefix", err=True)

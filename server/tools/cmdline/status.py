@@ -62,12 +62,6 @@ def status(
         click.echo(json.dumps(found, indent=2))
     else:
         _show(found)
-    if not any("failover_problems" in node for node in found["nodes"]):
-        echo_line(
-            f"warning: {found['node']} runs an older release, which leaves out checks such as failover and damaged "
-            "data: upgrade it",
-            err=True,
-        )
     if watch:
         _watch(address, found, ignore)
     ctx.exit(1 if wait is not None and awaited(found) else 0)

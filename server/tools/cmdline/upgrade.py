@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 
-from everwrite.errors import ServerError
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 
@@ -25,7 +24,7 @@ def upgrade() -> None:
 @output_option
 def status(address: str, output: str) -> None:
     """Show the cluster version, and the release of each node."""
-    _show(_status(address), output)
+    _show(call_node(address, "GET", "/v1/upgrade"), output)
 
 
 @upgrade.command()
@@ -37,21 +36,11 @@ def finalize(address: str, output: str, yes: bool) -> None:
 
     Every node must be running the new release. Afterwards none can return to the previous one.
     """
-    found = _status(address)
+    found = call_node(address, "GET", "/v1/upgrade")
     if not (yes or found["finalized"] or found["obstacles"]) and sys.stdin.isatty():
         echo_line("No node will be able to return to an earlier release.", err=True)
         click.confirm("Finalize the upgrade?", abort=True, err=True)
     _show(call_node(address, "POST", "/v1/upgrade/finalize"), output)
-
-
-def _status(address: str) -> Any:
-    try:
-        return call_node(address, "GET", "/v1/upgrade")
-    except ServerError as error:
-        if error.code != "not_found":
-            raise
-        message = f"{address} runs a release before 0.5: upgrade it, or name an upgraded node with --node"
-        raise ServerError(message, code=error.code) from None
 
 
 def _show(found: Any, output: str) -> None:

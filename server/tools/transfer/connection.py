@@ -318,8 +318,8 @@ class Connection:
 
     @property
     def sketch_hashes(self) -> str:
-        """A node's HyperLogLog hash functions: only "everwrite" before cluster version 0.5. Empty for Redis."""
-        return self.server_info.get("hyperloglog_hashes", "everwrite" * ("everwrite_version" in self.server_info))
+        """A node's HyperLogLog hash functions, the default first. Empty for Redis."""
+        return self.server_info.get("hyperloglog_hashes", "")
 
     def process(self) -> int:
         """A number that rises when another server process may have taken over the address, also behind a proxy."""

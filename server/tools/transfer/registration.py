@@ -20,7 +20,7 @@ from everwrite.server.control.operations.transfer_records import (
     Survey,
     Transfer,
 )
-from everwrite.server.tools.transfer.connection import Connection, Endpoint, is_unknown_command
+from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.report import Report
 
 __all__ = ["Registration"]
@@ -151,9 +151,7 @@ class Registration:
         [reply] = self._connection.pipeline([(self._command, b"SURVEY")])
         if isinstance(reply, ErrorReply):
             cause = str(reply).removeprefix("ERR ")
-            if is_unknown_command(reply):
-                cause = "the node runs a release before 0.6"
-            elif cause.startswith("NOPERM"):
+            if cause.startswith("NOPERM"):
                 cause = f"the user lacks +{self._command.decode().lower()}"
             self._report.warn(
                 f"the cluster does not know of this {self._kind} ({cause}), so {_MISSING_GUARDS[self._kind]}"

@@ -18,11 +18,10 @@ def await_coverage(source: Connection, report: Report) -> Coverage | None:
 
     Call it before the first read. Returns None for any other server, and for a node that cannot tell.
     """
-    if not (version := source.info(b"server").get("everwrite_version")):
+    if "everwrite_version" not in source.info(b"server"):
         return None
-    is_older = version.startswith(("0.1.", "0.2.", "0.3.", "0.4."))
-    reply = f"it runs release {version}" if is_older else source.pipeline([(b"EW.COVERAGE",)])[0]
-    if is_older or isinstance(reply, ErrorReply):
+    [reply] = source.pipeline([(b"EW.COVERAGE",)])
+    if isinstance(reply, ErrorReply):
         _warn_of_other_regions(source, report, str(reply))
         return None
     try:

@@ -1,11 +1,10 @@
-"""The history of real nodes, which are killed or run the previous release."""
+"""The history of real nodes that are killed."""
 
 import json
 
 import pytest
 
-from tests.cluster.processes import Region, http_get, running_lab
-from tests.compat.releases import PREVIOUS_RELEASE, build_release
+from tests.cluster.processes import http_get, running_lab
 from tests.support import eventually
 
 pytestmark = pytest.mark.soak
@@ -49,28 +48,3 @@ def test_the_history_of_a_killed_region_stays_and_survives_everywhere(tmp_path):
         lab.control("start", "eu-west")
         assert shows_load(eu)
         assert history(eu)["series"]["us-east"]["memory_bytes"].count(None) < history(eu)["points"]
-
-
-def test_a_node_of_the_previous_release_is_plotted_from_its_reports(tmp_path):
-    region = Region(tmp_path, 2)
-    old, new = region.nodes
-    old.python = str(build_release(PREVIOUS_RELEASE))
-    old.variables["PYTHONPATH"] = ""  # it may name this checkout
-    try:
-        region.start()
-        with old.client() as client:
-
-            def is_plotted():
-                client.set("k", "v")
-                found = history(new.http_port, "?region=local")
-                rates = [total(found, node.name, "commands_per_second") for node in region.nodes]
-                return sum(rates) > 0 and any(found["series"][old.name]["memory_bytes"])
-
-            eventually(is_plotted)
-            client.rpush("list", *range(30))
-        for node in region.nodes:
-            [found] = json.loads(http_get(node.http_port, "/v1/cluster/key?key=list")[1])["regions"]
-            assert len(found["elements"]) == 20
-        assert not [*tmp_path.rglob("history")], "the cluster version is not 0.6 yet"
-    finally:
-        region.end()

@@ -59,12 +59,9 @@ def test_which_arrays_are_runs(value: Any, count: int) -> None:
     assert repr(db.json(KEY).find("$[0,1,2,-1,:9]")) == repr(plain.json(KEY).find("$[0,1,2,-1,:9]"))
 
 
-def test_a_store_in_the_previous_format_writes_runs_once_they_are_enabled() -> None:
+def test_a_store_in_the_previous_format_writes_no_runs() -> None:
     (db,) = replicas(1, [1] * 64, **WITHOUT_RUNS)
     assert elements(db) == 65
-    db.enable_json_runs()
-    run(db, put, "$", [1] * 64)
-    assert elements(db) == 2
 
 
 @pytest.mark.slow

@@ -105,7 +105,7 @@ def test_compaction_collects_the_floors_in_a_pack():
         assert dict(db.map(b"k")) == {b"kept": b"2"}
 
 
-def test_a_store_keeps_the_released_format_until_packing_is_enabled(tmp_path):
+def test_a_store_keeps_the_released_format_until_it_is_opened_with_packing(tmp_path):
     everwrite.open(path := tmp_path / "store", "os", pack_bytes=0).close()
     salvage(path, tmp_path / "salvaged")
     assert version(tmp_path / "salvaged") == 1
@@ -114,7 +114,7 @@ def test_a_store_keeps_the_released_format_until_packing_is_enabled(tmp_path):
         assert entries(db) == 2
         db.compact()
         assert version(path) == 1
-        db.enable_packing()
+    with everwrite.open(path, "os", table_bytes=0) as db:
         db.set(b"new").add(b"a")
         db.backup(tmp_path / "backup")
         db.compact()

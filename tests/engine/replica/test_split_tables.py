@@ -69,15 +69,12 @@ def test_a_head_outlives_its_elements_in_any_order_of_steps(tmp_path):
         assert db.stats()["compactions"] > 10
 
 
-def test_only_its_node_migrates_a_nodes_store(tmp_path):
+def test_a_store_is_migrated_once_and_for_all(tmp_path):
     with opened(tmp_path, 0) as db:
-        fill(db)
-    (tmp_path / "features").touch()
-    with opened(tmp_path) as db:
         fill(db)
         db.compact()
         assert (stored_manifest(tmp_path).version, db.stats()["tables"]) == (2, 1)
-        db.enable_splitting()
+    with opened(tmp_path) as db:
         db.maintain()
         assert stored_manifest(tmp_path).version == 3
     with opened(tmp_path, 0) as db:

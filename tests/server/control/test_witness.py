@@ -11,7 +11,6 @@ from everwrite.server.common.planning.changes import Change, Conditions
 from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_config import WITNESS_NODE, Council, Document, Letter, Roll, voter
-from everwrite.server.common.settings.version import Release
 from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
 from everwrite.server.control.witness.messages import Poll, PollReply, digest_of
 from everwrite.server.control.witness.refusals import _command_size
@@ -99,13 +98,6 @@ def test_it_elects_only_a_region_that_every_node_of_the_home_reports_in_sync(sto
     assert elects_after((10, False), (13, True))
 
 
-def test_lease_requests_are_compatible_with_those_of_release_0_5():
-    released = msgspec.defstruct("Released", [("wanted", list[Move]), ("polled", list[Move])], array_like=True)
-    moves = [Move(b"p", 1, 1, "a", {})]
-    for sent, expected in (released, HomeLeaseRequest), (HomeLeaseRequest, released):
-        assert msgspec.msgpack.decode(msgspec.msgpack.encode(sent(moves, [])), type=expected) == expected(moves, [])
-
-
 def test_it_refuses_other_and_malformed_requests(store):
     witness = Witness(store, "w", 0.0, None, len)
     for kind in FETCH, HEALTH, CONFIG:
@@ -137,7 +129,7 @@ def test_it_breaks_the_tie_about_a_silent_region(store, a_hears_witness, witness
     assert health.turn(now, "b") == 0
 
 
-def test_the_planner_counts_it_only_from_cluster_version_0_6():
+def test_the_planner_counts_it_as_a_voter():
     def refusal(change, settings=None, homes=None, **now):
         return next(
             violations(ClusterState(settings or {}, ["a", "b"], homes=homes or {}), change, Conditions(**now)), ""
@@ -146,8 +138,6 @@ def test_the_planner_counts_it_only_from_cluster_version_0_6():
     named, automatic = {"replication.witness": "w@h:1"}, {b"p": Home("a", automatic=True)}
     assert refusal(Change(named)) == refusal(Change(homes=automatic), named) == ""
     assert refusal(Change(homes=automatic), witness="w@h:1") == ""
-    assert "upgrade finalize" in refusal(Change(named), version=Release(0, 5))
-    assert "add a witness" in refusal(Change(homes=automatic), witness="w@h:1", version=Release(0, 5))
     assert "add a witness" in refusal(Change(homes=automatic), {"replication.witness": "none"}, witness="w@h:1")
     assert "--failover manual" in refusal(Change({}), named, automatic)
     assert "needs the present witness" in refusal(Change({"replication.witness": "w@h:2"}), named, unreachable=["b"])

@@ -5,11 +5,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from everwrite.bindings import contents, register_access
+from everwrite.bindings import contents
 from everwrite.server.commands.rdb import hyperloglog, payloads
 from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.commands.rdb.values import Value
-from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.types.forms import (
     Export,
 )
@@ -40,13 +39,6 @@ class SketchForm(StringForm):
     def dump(self, call: StoreCall, key: bytes) -> bytes:
         return hyperloglog.string_of(contents.read_content(call.store, call.stored(key)).elements)
 
-    def check_loaded(self, call: StoreCall, content: KeyContent) -> None:
-        if _has_redis_hash(content) and not register_access.allows_redis_hash(call.store):
-            raise CommandError(
-                "ERR EW.LOAD: this HyperLogLog needs cluster version 0.5: start all nodes, and run `everwrite upgrade "
-                "finalize`"
-            )
-
     def replacement(self, export: Export) -> list[Command]:
         event = export.event
         string = hyperloglog.string_of(
@@ -70,7 +62,7 @@ def restore_sketch(call: StoreCall, key: bytes, value: Value) -> bool:
     """Write a value to a key of this node if it is a HyperLogLog."""
     if not isinstance(value, bytes) or (registers := hyperloglog.registers_of(value)) is None:
         return False
-    redis_hash = hyperloglog.has_redis_hash(value) and register_access.allows_redis_hash(call.store)
+    redis_hash = hyperloglog.has_redis_hash(value)
     content = KeyContent("hyperloglog", hyperloglog.elements_of(registers, redis_hash=redis_hash))
     contents.add_content(call.store, call.stored(key), content)
     return True

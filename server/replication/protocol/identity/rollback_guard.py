@@ -57,7 +57,7 @@ class Confirmation:
 
     def result(self, peers: int) -> PeerAnswers:
         """What the answers so far show, if the node has this many peers."""
-        # A node that knows no peer may have met some after the snapshot. Release 0.5 answers without a source.
+        # A node that knows no peer may have met some after the snapshot.
         is_complete = 0 < peers == sum(bool(answer.source) for answer in self._answers)
         return PeerAnswers(merge(*(answer.applied for answer in self._answers)), is_complete)
 

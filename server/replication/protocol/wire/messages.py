@@ -107,21 +107,12 @@ class Basis(enum.IntEnum):
 class Version(msgspec.Struct, array_like=True, frozen=True, order=True):
     """A cluster version. Connected nodes adopt the greatest; see cluster_version.py.
 
-    `began_before_0_5` is set only from version 0.6 on. Read `has_old_sketches` instead.
+    `has_old_sketches`: the cluster began before release 0.5, and new HyperLogLogs must merge with those of that time.
     """
 
     release: Release
     basis: Basis
-    began_before_0_5: bool = False
-
-    @property
-    def has_old_sketches(self) -> bool:
-        """Whether the cluster may hold HyperLogLogs from before version 0.5, with which new ones must still merge."""
-        if self.release < Release(0, 5):
-            return self.basis is not Basis.NEW
-        if self.release == Release(0, 5):
-            return self.basis is Basis.FINALIZED
-        return self.began_before_0_5
+    has_old_sketches: bool = False
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -133,7 +124,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     (least significant bit first; empty: all), `ring` the ring of its region (see ring.py; empty: it knows none).
     `route`, from the node that dials: how it gets the other one's log to begin with. `requests`: the kinds of requests
     that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py). `fragments`: the speaker
-    accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`. `features`: see version_file.py.
+    accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`. `features`: unused.
     `placement`: the speaker's encoded `PlacementRule`, and `provisional`: whether it would adopt another one.
     `address`: HOST:PORT at which the speaker accepts peers; empty: it does not know.
     `ordered_pins`: a bit for each pin of the rule, set if it was added online; see online_pins.py.
@@ -327,7 +318,7 @@ class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
     """The answer to a `Reconcile`. Empty: there is none now, and the reconciliation is over.
 
     The first answer has the speaker's `known` positions and log `prefixes`; see leadership/positions.py.
-    `applied` (None from release 0.5) and `resync_batches` show its backlog; see replicator/repair/backlog_waits.py.
+    `applied` and `resync_batches` show its backlog; see replicator/repair/backlog_waits.py.
     """
 
     number: Unsigned

@@ -68,7 +68,7 @@ class BacklogWaits:
         if wait is None or wait.connection != link.session.connection:
             wait = self._waits[name] = _Wait(link.session.connection)
         own = _Progress(store.applied, resync_batches(peer.receiver for peer in peers))
-        other = self._progress_of(link, answer)
+        other = _Progress(answer.applied or {}, answer.resync_batches)
         newest = merge(own.applied, other.applied)
         arriving = self._arriving(now, wait, own, other, newest)
         if not wait.target and any(newest[o] - lack.position > BACKLOG_MS << 16 for o, lack in arriving.items()):
@@ -101,16 +101,6 @@ class BacklogWaits:
                     lack, last = _Lack(side is other, position, side.resync_batches), before.get(origin)
                     wait.lacks[origin] = last if last is not None and last[0] == lack else (lack, now)
         return {origin: lack for origin, (lack, since) in wait.lacks.items() if now < since + self._stalled_seconds}
-
-    def _progress_of(self, link: Receiver, answer: Reconciling) -> _Progress:
-        if answer.applied is not None:
-            return _Progress(answer.applied, answer.resync_batches)
-        # Release 0.5 does not say. In another region, the node that acknowledges this one's log may be a different one.
-        assert link.session.identity is not None
-        region = link.session.identity.region
-        is_far = region != self._membership.identity.region
-        peers = [peer for peer in self._membership.peers if peer.receiver is link or (is_far and peer.region == region)]
-        return _Progress(merge(*(peer.acked for peer in peers)), resync_batches(peer.sender for peer in peers))
 
 
 def resync_batches(links: Iterable[Receiver | Sender | None]) -> int:

@@ -73,6 +73,7 @@ class LogOrder:
     def __init__(
         self,
         store: Database,
+        database: Database | None,
         region: str,
         backfills: Backfills,
         emit: Callable[[Effect], None],
@@ -80,7 +81,7 @@ class LogOrder:
     ) -> None:
         self.waits = self.waivers = 0
         self._region = region
-        self._database: Database | None = None  # once links look ahead
+        self._database = database  # as for `Lookahead`; without it, links do not look ahead
         self._store, self._backfills, self._emit, self._on_blocked = store, backfills, emit, on_blocked
         self._streams: dict[int, _Stream] = {}
         self._active: dict[int, _Stream] = {}  # blocked, or with waivers that expire
@@ -98,12 +99,6 @@ class LogOrder:
             link.waived = frozenset()
         if ordered and self._database is not None and link.lookahead is None:
             link.lookahead = Lookahead(self._store, self._database, link, self._region, is_local=is_local)
-
-    def enable_lookahead(self, database: Database) -> None:
-        """All nodes can read fused groups from now on. `database`: as for `Lookahead`."""
-        self._database = database
-        for stream in self._streams.values():
-            self.add(stream.link, is_local=stream.is_local, ordered=stream.link.waived is not None)
 
     def link_lost(self, connection: int) -> None:
         """Forget a connection."""

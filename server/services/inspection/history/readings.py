@@ -6,11 +6,11 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from everwrite.server.services.inspection.cluster_status import Link, NodeReport, Vitals
+from everwrite.server.services.inspection.cluster_status import Link
 from everwrite.server.services.inspection.history.timeline import FINE, Timeline
 from everwrite.server.services.inspection.node_checks import EXPECTED_CODES
 
-__all__ = ["Reading", "quantile", "reading_of", "record_between", "unexpected", "worst_lag"]
+__all__ = ["Reading", "quantile", "record_between", "unexpected", "worst_lag"]
 
 # Readings that are further apart leave a gap.
 GAP_MS: Final = 90_000
@@ -38,22 +38,6 @@ def unexpected(errors: Mapping[str, int]) -> int:
 def worst_lag(links: Iterable[Link]) -> float | None:
     """The highest known lag, in seconds."""
     return max((link.lag_seconds for link in links if link.lag_seconds is not None), default=None)
-
-
-def reading_of(report: NodeReport) -> Reading:
-    """The reading in a status report, for a node whose release keeps no history."""
-    vitals = report.vitals or Vitals()
-    return Reading(
-        report.at_ms or 0,
-        report.uptime_seconds or 0.0,
-        report.reads,
-        report.writes,
-        unexpected(vitals.errors) / max(vitals.window_seconds, 1.0),
-        worst_lag(report.links.values()),
-        vitals.memory_bytes,
-        report.disk_bytes,
-        vitals.disk_headroom_bytes,
-    )
 
 
 def quantile(fraction: float, counts: Sequence[int], bounds: Sequence[float]) -> float:

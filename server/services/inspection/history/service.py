@@ -10,14 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from everwrite.errors import StorageError
-from everwrite.server.common.settings.version import Release
-from everwrite.server.services.inspection.cluster_status import NodeReport, links_of
+from everwrite.server.services.inspection.cluster_status import links_of
 from everwrite.server.services.inspection.history.chart import chart
 from everwrite.server.services.inspection.history.files import HistoryFiles
 from everwrite.server.services.inspection.history.markers import Markers, operation_title
 from everwrite.server.services.inspection.history.readings import (
     Reading,
-    reading_of,
     record_between,
     unexpected,
     worst_lag,
@@ -55,7 +53,7 @@ class History:
         self._files, self._markers = HistoryFiles(node.config.data), Markers(node, homes)
         self._timelines = {self._name: Timeline()}
         self._loaded, self._copying = trio.Event(), trio.Lock()
-        self._readings: dict[str, Reading] = {}  # the last of this node, and of the peers that keep no history
+        self._reading: Reading | None = None  # the last one
         self._errors = 0
         self._copied_ms: dict[str, int] = {}  # by the peer's clock
         self._fresh_at = -FRESH_SECONDS
@@ -93,7 +91,7 @@ class History:
             for event in self._markers.find(now_ms, peers):
                 if event.at_ms > now_ms - DAY_MS:
                     self._timelines[self._name].add(event, now_ms)
-            before, errors = self._readings.get(self._name), unexpected(node.monitor.totals()[1])
+            before, errors = self._reading, unexpected(node.monitor.totals()[1])
             uptime, store, latency = node.uptime_seconds, node.store.statistics(), node.frontend.latency()[1]
             seconds = max(uptime - (before.uptime_seconds if before else 0.0), 1e-3)
             reading = Reading(
@@ -107,8 +105,9 @@ class History:
                 store["table_bytes"] + store["log_bytes"],
                 max(node.store.disk.headroom_bytes, 0),
             )
-            self._errors = errors
-            self._record(self._name, reading)
+            if before is not None:
+                record_between(self._timelines[self._name], before, reading, node.frontend.latency()[0])
+            self._reading, self._errors = reading, errors
 
     def note_cancelled(self, operation: str) -> None:
         """Record that an operator has cancelled the operation with this id."""
@@ -128,7 +127,7 @@ class History:
     async def save(self) -> None:
         """Write the unsaved slots, in a thread. Those that fail are tried again next time."""
         node = self._node
-        if node.replicator.version.current.release < Release(0, 6) or node.store.disk.is_critical:
+        if node.store.disk.is_critical:
             return
         slots = {name: {**timeline.unsaved} for name, timeline in self._timelines.items() if timeline.unsaved}
         removed = {*self._removed}
@@ -149,7 +148,6 @@ class History:
             if not any(self._timelines[name].samples(COARSE, now_ms - DAY_MS, now_ms)):
                 del self._timelines[name]
                 self._copied_ms.pop(name, None)
-                self._readings.pop(name, None)
                 self._removed.add(name)
 
     def _note(self, kind: str, title: str) -> None:
@@ -159,13 +157,6 @@ class History:
     def _excerpt(self, since_ms: int = 0) -> Excerpt:
         # Before the file is loaded, the time 0 has the peer ask for everything again.
         return self._timelines[self._name].excerpt(_now_ms() if self._loaded.is_set() else 0, since_ms)
-
-    def _record(self, name: str, reading: Reading) -> None:
-        if (before := self._readings.get(name)) is not None:
-            if name != self._name and round(reading.at_ms / FINE.step_ms) == round(before.at_ms / FINE.step_ms):
-                return
-            record_between(self._timelines[name], before, reading, self._node.frontend.latency()[0])
-        self._readings[name] = reading
 
     async def _keep_saving(self, to_save: trio.MemoryReceiveChannel[None]) -> None:
         async for _ in to_save:
@@ -189,8 +180,5 @@ class History:
                 if len(self._timelines) >= NODES_MAX:
                     continue
                 self._timelines[name] = Timeline()
-            if isinstance(answer, NodeReport):
-                self._record(name, reading_of(answer))
-            else:
-                self._timelines[name].merge(answer)
-                self._copied_ms[name] = answer.at_ms
+            self._timelines[name].merge(answer)
+            self._copied_ms[name] = answer.at_ms

@@ -3,7 +3,7 @@
 import { request } from "./api.js";
 import { preview, toUrl } from "./bytes.js";
 import { facts, failure, h, pill } from "./dom.js";
-import { author, count, duration, plural, time } from "./format.js";
+import { author, duration, plural, time } from "./format.js";
 import { isWide, pageContent } from "./pages.js";
 
 const REDIS_TYPES = { map: "hash", sequence: "list", multi: "siblings" };
@@ -21,7 +21,7 @@ export const fetchKey = (key, database = 0) => request(`v1/cluster/key?${keyQuer
 export async function fetchPage(key, database, { region, node, cursor }) {
   const query = `${keyQuery(key, database)}&${new URLSearchParams({ region, node, cursor })}`;
   const [found] = (await request(`v1/cluster/key?${query}`)).regions;
-  if (!found.page) throw new Error(found.error ?? "The node's release has no pages.");
+  if (!found.page) throw new Error(found.error ?? "The key has no such page.");
   return found.page;
 }
 
@@ -72,11 +72,7 @@ function value(replica, turned) {
   if (replica.type === "none") return absent("No such key");
   if (replica.page) return paged(replica, turned);
   if (replica.size === null) return replica.values.map(shownValue);
-  if (replica.elements === null) return absent("This user may not read the elements.");
-  // Release 0.5 has no pages.
-  const more = replica.size - replica.elements.length;
-  return h("div", { class: "value" }, elementList(replica.elements),
-    more > 0 && h("small", {}, `and ${count(more)} more`));
+  return absent("This user may not read the elements.");
 }
 
 /** Why one write beat a concurrent one under last-writer-wins. */

@@ -24,8 +24,7 @@ def review(address: str, change: Mapping[str, object], output: str, *, dry_run: 
     """`approve` a change. A dry run prints its whole plan instead, and ends the command."""
     if not dry_run:
         return approve(address, change, yes=yes)
-    if (plan := _fetch(address, change)) is None:
-        raise ServerError(f"{address} runs a release without plans: upgrade it, or ask another node")
+    plan = _fetch(address, change)
     if output == "json":
         click.echo(json.dumps(plan, indent=2))
     else:
@@ -38,10 +37,10 @@ def review(address: str, change: Mapping[str, object], output: str, *, dry_run: 
 
 def preview(address: str, change: Mapping[str, object], output: str) -> None:
     """Add the plan to a command's own dry run. Raises `ServerError` if the change would be refused."""
-    if (plan := _fetch(address, change)) is not None:
-        for line in _lines(plan):
-            echo_line(line, err=output == "json")
-        _raise_refusals(plan["refusals"])
+    plan = _fetch(address, change)
+    for line in _lines(plan):
+        echo_line(line, err=output == "json")
+    _raise_refusals(plan["refusals"])
 
 
 def approve(address: str, change: Mapping[str, object], *, yes: bool = False) -> int | None:
@@ -58,12 +57,9 @@ def approve(address: str, change: Mapping[str, object], *, yes: bool = False) ->
         if error.code not in ("bad_request", "other_version"):
             echo_line(f"warning: there is no plan: {error}", err=True)
         return None
-    if plan is None:
-        return None
     for line in _lines(plan):
         echo_line(line, err=True)
-    # A configuration leader of release 0.4 would let the forceable ones pass.
-    if _asks(yes=yes) or ("config" in change and any(each["forceable"] for each in plan["refusals"])):
+    if _asks(yes=yes):
         _raise_refusals(plan["refusals"])
     return int(plan["version"]) if plan["irreversible"] and confirm(yes=yes) else None
 
@@ -96,13 +92,7 @@ def _asks(*, yes: bool) -> bool:
 
 
 def _fetch(address: str, change: Mapping[str, object]) -> Any:
-    """The plan; None if the node's release has none."""
-    try:
-        return await_order(address, "POST", "/v1/plan", json.dumps(change).encode())
-    except ServerError as error:
-        if error.code != "not_found":
-            raise
-        return None
+    return await_order(address, "POST", "/v1/plan", json.dumps(change).encode())
 
 
 def _lines(plan: Any) -> Iterator[str]:

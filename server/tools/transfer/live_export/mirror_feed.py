@@ -14,14 +14,13 @@ from everwrite.feed.cursor import REMAINDERS_MAX, Shard, decode_cursor
 from everwrite.feed.events import CONTROL, Change, unpack
 from everwrite.feed.progress import in_snapshot
 from everwrite.server.commands.rdb.values import Entry
-from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.tools.transfer.checkpoint import OWN_KEYS
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.types.table import types_with
 
 __all__ = ["MirrorFeed", "entry_of", "feed_key", "unfinished_keys"]
 
-_REQUEST: Final = b"EW.CHANGES FORMAT MSGPACK STATE".split()
+_REQUEST: Final = b"EW.CHANGES FORMAT MSGPACK STATE MIRROR-RANGES".split()
 _RESTATED_MAX: Final = 1000
 # A node logs at most 144 MiB in one transaction. This leaves room for the events' overhead.
 _TRANSACTION_BYTES_MAX: Final = 256 << 20
@@ -61,7 +60,6 @@ class MirrorFeed:
         self.events: dict[bytes, Change] = {}
         self._size = self._transaction_bytes = self._largest_bytes = 0
         self._restating = True
-        self._state = b"MIRROR-RANGES"
         self.caught_up = False
 
     @property
@@ -90,20 +88,17 @@ class MirrorFeed:
             self.events.pop(key, None)
 
     def fetch(self, wait_ms: int = 0) -> bool:
-        """Read a page, and return whether a snapshot begins with it. Raises ConfigError if the source is too old."""
+        """Read a page, and return whether a snapshot begins with it. Raises ConfigError if the source is no node."""
         asked = []
         if self._shards and not any(shard.remainders for shard in self._shards):
             asked = [*islice(self.stale, min(_RESTATED_MAX, REMAINDERS_MAX // 2 // len(self._shards)))]
         options = b"CURSOR", self.cursor.encode(), b"BLOCK", b"%d" % wait_ms, b"RESTATE", msgspec.msgpack.encode(asked)
         try:
-            cursor, packed, caught_up = self._source.call(*_REQUEST, self._state, *options)
+            cursor, packed, caught_up = self._source.call(*_REQUEST, *options)
         except ServerError as error:
-            if RefusalText.UNKNOWN_STATE.occurs_in(error) and self._state != b"MIRROR":
-                self._state = b"MIRROR"  # release 0.5
-                return self.fetch(wait_ms)
-            if "ERR syntax" not in str(error) and "ERR unknown command" not in str(error):
+            if "ERR unknown command" not in str(error):
                 raise
-            raise ConfigError(f"{self._source.endpoint}: --from must be a node of Everwrite 0.5 or later") from None
+            raise ConfigError(f"{self._source.endpoint}: --from must be a node of Everwrite") from None
         self.cursor, self.caught_up, self._shards = cursor.decode(), bool(caught_up), decode_cursor(cursor)
         # The cursor now carries those that the page had no room for.
         self.stale.difference_update(asked)

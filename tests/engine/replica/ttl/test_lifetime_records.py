@@ -84,9 +84,9 @@ def test_an_end_without_a_record_is_repaired_after_another_store_has_repaired_th
 
 @pytest.mark.parametrize("deliver", [send_changes, resync])
 def test_an_end_from_before_the_finalization_is_repaired_after_it(tmp_path, deliver):
-    (tmp_path / "features").touch()
     (a,) = sharing(1)
     with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as b:
+        b.enable_lifetime_records(False)
         b[b"met"] = b""
         exchange(a, b)
         a.persist(KEY)
@@ -344,13 +344,10 @@ def test_a_record_does_not_grow_with_the_lifetimes():
 
 
 @pytest.mark.parametrize("finalized", [False, True])
-def test_a_node_writes_records_only_once_it_is_told_to(tmp_path, finalized):
-    (tmp_path / "features").touch()
+def test_only_records_raise_the_format_versions(tmp_path, finalized):
     with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
-        db.enable_splitting()
         send_changes(sharing(1, keys=[b"other"])[0], db)
-        if finalized:
-            db.enable_lifetime_records()
+        db.enable_lifetime_records(finalized)
         db.set(KEY).add(b"old")
         db.expire(KEY, 10)
         at(20, db)

@@ -58,10 +58,9 @@ def test_the_newer_refill_wins_and_the_other_is_journaled(both, script):
 )
 def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(tmp_path, later, seconds, finalized):
     """Two regions repair the TTL before the later commands arrive, and their repairs come to an end."""
-    for name in "" if finalized else "012":
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "features").touch()
     with regions(tmp_path, 3, shared=True) as every:
+        for region in every:
+            region.store.enable_lifetime_records(finalized)
         east, west, third = every
         for region in (east, west):
             region.run("multi / del k / rpush k a / expire k 500 / exec")

@@ -10,7 +10,7 @@ from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, 
 from everwrite.server.replication.protocol.effects import Close
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.ring.membership import RingSetup
-from everwrite.server.replication.protocol.version_file import ALL_FEATURES, OLDEST_VERSION, load_version, save_version
+from everwrite.server.replication.protocol.version_file import load_version, save_version
 from everwrite.server.replication.protocol.wire.codec import encode_frame
 from everwrite.server.replication.protocol.wire.messages import Basis, Hello, Version
 from tests.support.replication import Network, RingMemory
@@ -18,6 +18,7 @@ from tests.support.replication import Network, RingMemory
 CHAIN = {"us": ["eu"], "eu": ["us", "ap"], "ap": ["eu"]}
 NEXT = Release(RELEASE.major, RELEASE.minor + 1)
 PREVIOUS = Version(PREVIOUS_RELEASE, Basis.ESTABLISHED)
+FEATURES_OF_0_4 = 0x0B55_2BFF
 
 
 class Cluster(Network):
@@ -140,9 +141,12 @@ def test_a_cluster_without_stored_versions_is_an_unfinalized_upgrade():
     ("stored", "has_old_sketches"),
     [
         pytest.param(3071, True, id="stopped on 0.3"),
-        pytest.param(ALL_FEATURES, True, id="stopped on 0.4, or not finalized on 0.5"),
+        pytest.param(FEATURES_OF_0_4, True, id="stopped on 0.4, or not finalized on 0.5"),
         pytest.param([[0, 5], Basis.FINALIZED], True, id="upgraded to 0.5"),
         pytest.param([[0, 5], Basis.ESTABLISHED], False, id="founded on 0.5"),
+        pytest.param([[0, 4], Basis.ESTABLISHED], True, id="stopped on 0.4, and not finalized on 0.6"),
+        pytest.param([[0, 4], Basis.ASSUMED], True, id="stopped on 0.1, and started on 0.6"),
+        pytest.param([[0, 6], Basis.FINALIZED, True], True, id="upgraded to 0.6"),
         pytest.param([[0, 6], Basis.ESTABLISHED], False, id="founded on 0.6"),
     ],
 )
@@ -159,10 +163,10 @@ def test_the_default_hash_outlasts_finalizing_and_reaches_later_nodes(stored, ha
     assert seen() == {has_old_sketches}
 
 
-def test_new_nodes_of_two_releases_found_a_cluster_of_the_older_one():
+@pytest.mark.parametrize("version", [Release(0, 4), PREVIOUS_RELEASE], ids=["its first hello", "a later one"])
+def test_new_nodes_of_two_releases_found_a_cluster_of_the_older_one(version):
     cluster = Cluster().start(us=["xx"])
-    effects = cluster.greet(release=PREVIOUS_RELEASE, version=Version(OLDEST_VERSION, Basis.NEW))
-    assert not refusal(effects)
+    assert not refusal(cluster.greet(release=PREVIOUS_RELEASE, version=Version(version, Basis.NEW)))
     assert load_version(cluster.files["us"]) == PREVIOUS
 
 
@@ -181,15 +185,27 @@ def test_a_version_that_cannot_be_stored_is_not_used(monkeypatch):
     assert cluster.finalized() == set(CHAIN)
 
 
-def test_an_old_peer_is_refused_with_the_upgrade_path():
-    text = refusal(Cluster(["us"], stored=ALL_FEATURES).start(us=[]).greet(features=ALL_FEATURES))
+@pytest.mark.parametrize("hello", [{}, {"release": Release(0, 5), "version": Version(Release(0, 5), Basis.FINALIZED)}])
+def test_an_old_peer_is_refused_with_the_upgrade_path(hello):
+    text = refusal(Cluster(["us"], stored=FEATURES_OF_0_4).start(us=[]).greet(**hello))
     assert f"xx/a runs a release before {PREVIOUS_RELEASE}" in text
     assert f"first run {PREVIOUS_RELEASE} on every node" in text
 
 
-@pytest.mark.parametrize("version", [PREVIOUS, Version(OLDEST_VERSION, Basis.ESTABLISHED)], ids=str)
-def test_the_previous_release_is_a_peer_until_the_upgrade_is_finalized(version):
-    cluster = Cluster(["us"], stored=version).start(us=[])
+@pytest.mark.parametrize(
+    "version", [Version(Release(0, 4), Basis.ESTABLISHED), Version(Release(0, 5), Basis.FINALIZED)]
+)
+def test_an_unfinalized_peer_is_refused_and_the_node_can_return_to_it(version):
+    cluster = Cluster(["us"], stored=version).start(us=["xx"])
+    text = refusal(cluster.greet(release=PREVIOUS_RELEASE, version=version))
+    assert f"xx/a has cluster version {version.release}" in text
+    assert "everwrite upgrade finalize" in text
+    cluster.run(10.0)
+    assert cluster.files["us"].data == msgspec.msgpack.encode(version)
+
+
+def test_the_previous_release_is_a_peer_until_the_upgrade_is_finalized():
+    cluster, version = Cluster(["us"]).start(us=[]), PREVIOUS
     assert not refusal(cluster.greet(release=PREVIOUS_RELEASE, version=version))
     replicator = cluster.nodes["us"].replicator
     assert replicator.version.current == version
@@ -203,9 +219,15 @@ def test_the_next_release_is_a_peer_until_it_is_finalized():
     assert "upgrade it" in refusal(Cluster().start(us=[]).greet(release=NEXT, version=Version(NEXT, Basis.FINALIZED)))
 
 
-def test_feature_bits_are_replaced_by_a_version_that_release_0_5_reads():
-    cluster = Cluster(["us"], stored=3071).start(us=[])
-    assert msgspec.msgpack.decode(cluster.files["us"].data)[:2] == [[0, 4], Basis.ESTABLISHED]
+@pytest.mark.parametrize("stored", [3071, [[0, 4], Basis.ASSUMED], [[0, 5], Basis.FINALIZED]], ids=str)
+def test_a_stopped_cluster_is_raised_as_its_nodes_start_one_by_one(stored):
+    cluster = Cluster(CHAIN, stored=stored)
+    for name, peers in CHAIN.items():
+        cluster.start(**{name: peers})
+        assert cluster.nodes[name].replicator.version.current.release == PREVIOUS_RELEASE
+    assert all(peer.receiver.session.hello for node in cluster.nodes.values() for peer in node.replicator.peers)
+    for file in cluster.files.values():
+        assert msgspec.msgpack.decode(file.data) == [[*PREVIOUS_RELEASE], Basis.ESTABLISHED, True]
 
 
 def test_a_finalized_file_keeps_its_format_version_through_a_repair(tmp_path):

@@ -216,16 +216,13 @@ def test_a_region_that_lacks_keys_of_a_home_elects_no_stale_region_that_stores_t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("finalized", [True, False])
-def test_a_restricted_home_fails_over_also_before_its_nodes_report(finalized) -> None:
+def test_a_restricted_home_fails_over() -> None:
     async def main(world: World) -> None:
         restrict(world, Rule(0, b"jobs:", ("a", "b")))
-        for node in world.nodes.values():
-            node.homes.table.reports_sync = lambda: finalized
         await world.nodes["a0"].mover.move(b"jobs:", "a", automatic=True)
         await settle(world, 7)
         assert [node.leases.problems() for node in world.nodes.values()] == [[]] * 4
-        assert world.nodes["a0"].leases._holder._last.request.in_sync == ({"b": True} if finalized else {})
+        assert world.nodes["a0"].leases._holder._last.request.in_sync == {"b": True}
         world.kill("a0")
         await settle(world, 10)
         assert world.writers() == ["b0"]

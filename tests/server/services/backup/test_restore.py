@@ -15,12 +15,9 @@ from everwrite import Client
 from everwrite.bindings import access, contents, ordered_access
 from everwrite.errors import BackupError
 from everwrite.server.commands.handlers.internal import loading
-from everwrite.server.commands.types.hyperloglog import form as sketch_form
-from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.services.backup import key_writer, schedule
 from everwrite.server.services.backup.destinations import Directory
 from everwrite.server.services.backup.key_writer import run_retried, sender_of
-from everwrite.server.services.backup.messages import Layout
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
 from everwrite.server.services.backup.restoring import catch_up
@@ -505,36 +502,6 @@ def test_a_restore_waits_for_other_regions_at_every_node_that_is_up():
     assert catch_up(nodes, target) == ["b", "c"]
 
 
-@pytest.mark.slow
-def test_a_restore_into_a_release_that_drops_ttls_is_refused(ew, server, monkeypatch):
-    server.redis.set("key", "old", pxat=FAR_MS)
-    ew.backup(server)
-    server.redis.delete("key")
-    with monkeypatch.context() as patch:
-        patch.setattr("everwrite.server.services.backup.source.ALL_FEATURES", 0)
-        status, _, error = ew.run("restore", "repo", "--node", server.address)
-    assert (status, "upgrade all nodes to 0.4 first" in error) == (1, True)
-    assert not server.redis.exists("key")
-    ew.restore(server)
-    assert server.redis.pexpiretime("key") == FAR_MS
-
-
-@pytest.mark.parametrize(
-    ("nodes", "stores", "features", "refused"),
-    [
-        pytest.param("abc", 6, ALL_FEATURES, False, id="current"),
-        pytest.param("a", 1, 0x2, False, id="first node of a new 0.4 cluster"),
-        pytest.param("abc", 3, 0x241083F, False, id="first region of a new 0.4 cluster"),
-        pytest.param("abc", 6, 0x24109FF, True, id="0.3 in another region"),
-        pytest.param("abc", 3, 0x1FF, True, id="0.3 in this region"),
-    ],
-)
-def test_the_layout_of_a_0_4_node_shows_older_peers(nodes, stores, features, refused):
-    holdings = {node: [0] for node in nodes}
-    layout = Layout("c", "eu", "a", ["eu", "us"], 0, holdings, [*range(stores)], 1, features=features)
-    assert layout.may_predate_0_4 == refused
-
-
 def test_an_idle_archiver_rarely_rewrites_its_record():
     written, first = [], Archive(1000, [7], [""], [])
     repository = SimpleNamespace(write_record=lambda _, archive: written.append(archive.until_ms // 1000))
@@ -544,15 +511,3 @@ def test_an_idle_archiver_rarely_rewrites_its_record():
         archiver._copier = SimpleNamespace(advance=lambda *_, archive=archive: archive)
         archiver._advance_all(final=second == 300)
     assert written == [2, 3, 5, 9, 17, 33, 65, 126, 187, 248, 295, 296, 298, 300]
-
-
-@pytest.mark.slow
-def test_a_sketch_with_redis_hash_is_not_restored_before_the_upgrade_is_finalized(ew, server, monkeypatch):
-    server.redis.pfadd("visitors", "ada")
-    ew.backup(server)
-    server.redis.delete("visitors")
-    with monkeypatch.context() as patch:
-        patch.setattr(sketch_form, "register_access", SimpleNamespace(allows_redis_hash=lambda _: False))
-        assert "upgrade finalize" in ew.refusal(1, "restore", "repo", "--node", server.address)
-    ew.restore(server)
-    assert server.redis.pfadd("visitors", "ada") == 0

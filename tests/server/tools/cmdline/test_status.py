@@ -170,15 +170,6 @@ def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run
     assert run([cluster(replace(WELL, missing_links=["eu/eu-1"]))], "--wait=0")[0] == 0
 
 
-def test_an_older_node_gets_a_warning_that_checks_are_missing(run):
-    found = cluster()
-    for node in found["nodes"]:
-        del node["failover_problems"]
-    code, _, warning = run([found], "--strict", "--wait=0")
-    assert code == 0
-    assert warning.startswith("warning: eu-0 runs an older release, which leaves out checks")
-
-
 BUSY, STARVED = Margins(loop_running=0.95), Margins(loop_running=0.2, loop_waiting=0.75)
 
 

@@ -1,24 +1,22 @@
 """`everwrite upgrade`, and the status of an upgrade."""
 
 import json
-import re
 
 import msgspec
 import pytest
-import redis
 
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE
-from everwrite.server.replication.protocol.version_file import ALL_FEATURES, OLDEST_VERSION, load_version
+from everwrite.server.replication.protocol.version_file import load_version
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
 from everwrite.server.services.inspection.cluster_status import NodeReport
 from everwrite.server.services.inspection.upgrade_status import upgrade_status
-from tests.cluster.processes import HOST, Region, http_get
+from tests.cluster.processes import HOST, Region
 from tests.server.tools.cmdline.test_cli import Command
 from tests.support import eventually
 
 OLD, UPGRADED = NodeReport(release=PREVIOUS_RELEASE), NodeReport(release=RELEASE)
-NEW = NodeReport(release=RELEASE, cluster_version=Version(OLDEST_VERSION, Basis.NEW))
+NEW = NodeReport(release=RELEASE, cluster_version=Version(PREVIOUS_RELEASE, Basis.NEW))
 FINAL = NodeReport(release=RELEASE, cluster_version=Version(RELEASE, Basis.FINALIZED))
 
 
@@ -41,17 +39,6 @@ def test_the_status_gives_the_next_step(one, other, notice, obstacle):
     assert [obstacle in each for each in status.obstacles] == ([True] if obstacle else [])
 
 
-def writes_json_runs(node):
-    def logged():
-        metrics = http_get(node.http_port, "/metrics")[1]
-        return float(re.search(rb"\neverwrite_wal_written_bytes_total\S* (\S+)", metrics)[1])
-
-    before = logged()
-    with redis.Redis(HOST, node.redis_port) as client:
-        client.json().set("vector", "$", [1] * 8000)
-    return logged() - before < 100_000
-
-
 @pytest.mark.slow
 def test_finalizing_needs_every_node(tmp_path, monkeypatch, capsys, request):
     ew, region = Command(tmp_path, monkeypatch, capsys), Region(tmp_path, 2)
@@ -60,7 +47,7 @@ def test_finalizing_needs_every_node(tmp_path, monkeypatch, capsys, request):
     region.start().stop()
     assert [load_version(file).release for file in files] == [RELEASE] * 2
     for file in files:
-        file.save(msgspec.msgpack.encode(ALL_FEATURES))
+        file.save(msgspec.msgpack.encode(0x0B55_2BFF))  # as release 0.4 leaves it
     first, second = region.nodes
     option = f"--node={HOST}:{first.http_port}"
     first.launch()
@@ -69,10 +56,10 @@ def test_finalizing_needs_every_node(tmp_path, monkeypatch, capsys, request):
     second.start()
     region.wait_connected()
     assert "everwrite upgrade finalize" in ew.run("status", option)[1]
-    assert json.loads(ew.output("upgrade", "status", option, "--output=json"))["cluster_version"] == "0.4"
-    assert not writes_json_runs(first)
+    assert json.loads(ew.output("upgrade", "status", option, "--output=json"))["cluster_version"] == str(
+        PREVIOUS_RELEASE
+    )
     for _ in range(2):
         assert f"finalized at version {RELEASE}" in ew.output("upgrade", "finalize", option)
     assert [load_version(file).release for file in files] == [RELEASE] * 2
-    assert writes_json_runs(first)
     eventually(lambda: "finalize" not in ew.run("status", option)[1])

@@ -8,11 +8,7 @@ import pytest
 
 from everwrite.bindings.explain import forgotten_updates
 from everwrite.errors import ConfigError, ServerError
-from everwrite.server.common.placement.file import RingFile
-from everwrite.server.common.settings.version import Release
 from everwrite.server.control.operations import forgotten_deletes
-from everwrite.server.replication.protocol.version_file import save_version
-from everwrite.server.replication.protocol.wire.messages import Basis, Version
 from everwrite.server.tools.transfer import registration
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.exporting import export_file
@@ -480,21 +476,6 @@ def test_the_way_back_needs_a_cluster_without_writers(pair, monkeypatch):
         [problem] = pair.export(verify=False).problems
     assert "still being written" in problem["reason"]
     assert pair.export().ok
-
-
-def test_a_cluster_that_is_not_finalized_gets_a_warning(redis, tmp_path):
-    with running(tmp_path):
-        pass
-    save_version(RingFile(tmp_path / "data", "features"), Version(Release(0, 5), Basis.ESTABLISHED))
-    with running(tmp_path) as old, Pair(old, redis) as pair:
-        pair.clear()
-        pair.old(SHOP)
-        with pair.following():
-            pair.old("incr balance")
-        for report in pair.from_server(verify=True), pair.export(flush=True):
-            [warning] = report.warnings
-            assert (report.ok, "upgrade finalize" in warning) == (True, True)
-        assert old.node.store.system_items(b"transfer/") == []
 
 
 def test_verification_ignores_an_applications_keys_that_redis_cannot_hold(pair):

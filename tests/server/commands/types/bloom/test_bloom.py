@@ -5,14 +5,10 @@ import re
 import pytest
 import redis
 
-import everwrite
-from everwrite.errors import VersionError
-from everwrite.fs.memory_files import MemoryFiles
 from tests.server.commands.types.bloom import recorded
 from tests.support import eventually
 from tests.support.recordings import load
 from tests.support.regions import regions
-from tests.support.stores import exchange, open_store
 
 
 @pytest.fixture
@@ -86,18 +82,3 @@ def test_a_large_filter_is_deleted_in_steps_and_begins_anew(node):
     node.pipeline([("bf.reserve", "k", "1e-6", 10**8), ("bf.madd", "k", *range(3000))])
     assert node.run("del k / bf.exists k 1 / bf.add k 1 / bf.card k / bf.exists k 2") == [1, 0, 1, 1, 0]
     assert node.store.verify().ok
-
-
-def test_a_node_writes_no_filter_before_the_cluster_version_allows_it():
-    with everwrite.open("/data", "os", files=MemoryFiles(), table_bytes=0, background=False) as db:
-        for write in (lambda: db.bloom(b"k").add(b"a", b"b"), lambda: db.bloom(b"k").reserve(0.1, 1)):
-            with pytest.raises(VersionError, match="upgrade finalize"):
-                write()
-        assert len(db) == 0
-        # A node can get a filter from a peer before it learns of the new version.
-        peer = open_store(9)
-        peer.bloom(b"theirs").add(b"a")
-        exchange(db, peer)
-        assert db.bloom(b"theirs").add(b"a", b"b") == [False, True]
-        db.enable_recent_kinds()
-        assert db.bloom(b"k").add(b"a") == [True]

@@ -137,17 +137,6 @@ def test_a_region_with_a_long_backlog_is_left_out_and_named() -> None:
     assert (status["regions_left_out"], status["nodes"]["b/b0-0"]["partitions"]) == ([], PARTITIONS_MIN)
 
 
-def test_a_backlog_of_release_0_5_is_seen_in_its_acknowledgements(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconciliations, "Reconciling", lambda *fields: Reconciling(*fields[:6]))
-    bank = slow_bank(1, 1)
-    writer, reader = bank.all
-    begin_backlog(bank, writer, reader, 8)
-    add_states(reader, 1, 10)
-    catch_up(bank, writer)
-    assert resent_keys(writer) < 3
-    assert STRAY_KEY in writer.db
-
-
 def test_a_lagging_region_is_not_left_out_if_it_has_a_log_that_has_stalled_here(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

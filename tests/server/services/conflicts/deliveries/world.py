@@ -152,13 +152,11 @@ OTHER_WAYS = (states_then_log, log_then_states, states, anti_entropy, log_backwa
 
 @contextmanager
 def new_world(directory: Path, count: int, policy: str, *, finalized: bool = True) -> Iterator[World]:
-    """`count` empty regions under a merge policy. Unless `finalized`, they write only what release 0.5 reads."""
-    for number in range(0 if finalized else count):
-        (directory / str(number)).mkdir(parents=True)
-        (directory / str(number) / "features").touch()
+    """`count` empty regions under a merge policy. Unless `finalized`, they write no lifetime records."""
     with regions(directory, count, shared=True) as all_regions:
         for region in all_regions:
             region.store.set_policies({b"s": policy})
+            region.store.enable_lifetime_records(finalized)
         yield World(all_regions)
 
 

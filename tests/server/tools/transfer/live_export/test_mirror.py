@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 from msgspec.structs import replace
 
-from everwrite.bindings.contents import read_content
 from everwrite.errors import AuthenticationError, ConfigError, ConnectionLostError, ServerError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import Release
@@ -448,19 +447,14 @@ def test_a_malformed_request_is_refused(pair, options):
     assert b"RESTATE" in pair.ours.ask("ew.changes", "state", "mirror", *options)
 
 
-def test_an_upgraded_cluster_waits_for_finalization_and_keeps_its_hash_function(pair, tmp_path):
+def test_an_upgraded_cluster_keeps_its_hash_function(pair, tmp_path):
     with running(tmp_path):
         pass
     save_version(RingFile(tmp_path / "data", "features"), Version(Release(0, 4), Basis.ESTABLISHED))
     run(pair.theirs, [["pfadd", "imported", *range(50)]])
     with running(tmp_path) as old, Export(old, pair.redis) as other:
         run(other.ours, [["pfadd", "before", *range(50)]])
-        assert "upgrade finalize" in other.from_server(scan=True).warnings[0]
-        assert all(name for name, _ in read_content(old.node.store, b"imported").elements)
-        with pytest.raises(ServerError, match="upgrade finalize"):
-            other.export(flush=True)
-        assert old.http("POST", "/v1/upgrade/finalize")[0] == 200
-        assert not any("finalize" in each for each in other.from_server(scan=True).warnings)
+        assert "keep the hash function of release 0.4" in other.from_server(scan=True).warnings[0]
         export_file(other.node, tmp_path / "old.rdb", None, Report(print))
         assert "some imported HyperLogLogs" in pair.from_file(tmp_path / "old.rdb").warnings[0]
         other.run([["pfadd", key, *range(50)] for key in ("imported", "after")])
