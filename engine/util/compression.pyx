@@ -1,20 +1,17 @@
 """zstd frames, bounded in size before anything is allocated for them.
 
-The `zstandard` package contains the zstd library. Where one of its extension modules exports the library's functions,
-as in its wheels, their addresses are looked up once, so that nothing is linked against and no header is needed. A
-build of the package that hides them is used through its Python interface.
+The wheels of `zstandard` export the zstd library's functions from the extension `_cffi`. Their addresses are looked up
+once, so that nothing is linked against and no header is needed. The package's Python interface would make flushes and
+compactions wait for the GIL at every block.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uintptr_t
-from libc.string cimport memcpy
 
 import ctypes
 import importlib.util
 
-import zstandard
-
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_reserve, put_bytes
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_reserve
 from everwrite.util.status cimport Status, check
 
 # The declarations are those of zstd.h, section "Explicit context", stable since zstd 1.0.
@@ -43,54 +40,36 @@ cdef struct Library:
     Decompress decompress
 
 
-cdef Library _library
-cdef bint _native = False
-
-
 cdef uintptr_t _address(object library, str name) except? 0:
     return ctypes.cast(getattr(library, name), ctypes.c_void_p).value
 
 
-cdef bint _take_functions(str path):
-    """Look the functions up in a shared object. False: it doesn't show them."""
-    global _native
-    try:
-        library = ctypes.CDLL(path)
-        _library.create_compressing = <Create>_address(library, "ZSTD_createCCtx")
-        _library.create_decompressing = <Create>_address(library, "ZSTD_createDCtx")
-        _library.free_compressing = <Free>_address(library, "ZSTD_freeCCtx")
-        _library.free_decompressing = <Free>_address(library, "ZSTD_freeDCtx")
-        _library.bound = <Bound>_address(library, "ZSTD_compressBound")
-        _library.is_error = <IsError>_address(library, "ZSTD_isError")
-        _library.frame_size = <FrameSize>_address(library, "ZSTD_getFrameContentSize")
-        _library.compress = <Compress>_address(library, "ZSTD_compressCCtx")
-        _library.decompress = <Decompress>_address(library, "ZSTD_decompressDCtx")
-    except (OSError, AttributeError):
-        return False
-    _native = True
-    return True
+cdef Library _load() except *:
+    spec = importlib.util.find_spec("zstandard._cffi")
+    if spec is None:
+        raise ImportError("zstandard was built without its cffi backend: install one of its wheels")
+    library = ctypes.CDLL(spec.origin)
+    return Library(
+        create_compressing=<Create>_address(library, "ZSTD_createCCtx"),
+        create_decompressing=<Create>_address(library, "ZSTD_createDCtx"),
+        free_compressing=<Free>_address(library, "ZSTD_freeCCtx"),
+        free_decompressing=<Free>_address(library, "ZSTD_freeDCtx"),
+        bound=<Bound>_address(library, "ZSTD_compressBound"),
+        is_error=<IsError>_address(library, "ZSTD_isError"),
+        frame_size=<FrameSize>_address(library, "ZSTD_getFrameContentSize"),
+        compress=<Compress>_address(library, "ZSTD_compressCCtx"),
+        decompress=<Decompress>_address(library, "ZSTD_decompressDCtx"),
+    )
 
 
-def _find_library():
-    # The package has two extension modules with zstd inside. Its wheels hide the functions in one and not in the other.
-    for name in ("zstandard._cffi", "zstandard.backend_c"):
-        spec = importlib.util.find_spec(name)
-        if spec is not None and spec.origin is not None and _take_functions(spec.origin):
-            break
-
-
-_find_library()
+cdef Library _library = _load()
 
 
 cdef class Zstd:
-    """Compresses and decompresses frames. `native=False`: through the package's Python interface in any case."""
+    """Compresses and decompresses frames."""
 
-    def __init__(self, int level=1, bint native=True):
+    def __init__(self, int level=1):
         self.level = level
-        self.native = native and _native
-        if not self.native:
-            self.compressor = zstandard.ZstdCompressor(level=level, write_content_size=True)
-            self.decompressor = zstandard.ZstdDecompressor()
 
     def __dealloc__(self):
         if self.compressing != NULL:
@@ -101,8 +80,6 @@ cdef class Zstd:
     cdef int compress(self, Slice raw, Buffer* into) noexcept nogil:
         cdef size_t room
         cdef size_t made
-        if not self.native:
-            return self._compress_with_gil(raw, into)
         if self.compressing == NULL:
             self.compressing = _library.create_compressing()
         room = _library.bound(raw.size)
@@ -117,8 +94,6 @@ cdef class Zstd:
 
     cdef int decompress(self, Slice frame, uint8_t* into, size_t size) noexcept nogil:
         cdef size_t made
-        if not self.native:
-            return self._decompress_with_gil(frame, into, size)
         if _library.frame_size(frame.data, frame.size) != size:
             return Status.ERR_DECODE
         if self.decompressing == NULL:
@@ -127,34 +102,6 @@ cdef class Zstd:
                 return Status.ERR_MEMORY
         made = _library.decompress(self.decompressing, into, size, frame.data, frame.size)
         return Status.OK if not _library.is_error(made) and made == size else Status.ERR_DECODE
-
-    cdef int _compress_with_gil(self, Slice raw, Buffer* into) noexcept with gil:
-        cdef bytes frame
-        try:
-            frame = self.compressor.compress((<const char*>raw.data)[:raw.size])
-        except MemoryError:
-            return Status.ERR_MEMORY
-        if put_bytes(into, PyBytes_AS_STRING(frame), PyBytes_GET_SIZE(frame)) < 0:
-            return Status.ERR_MEMORY
-        return Status.OK
-
-    cdef int _decompress_with_gil(self, Slice frame, uint8_t* into, size_t size) noexcept with gil:
-        cdef bytes held
-        cdef bytes raw
-        try:
-            held = (<const char*>frame.data)[:frame.size]
-            # What would be allocated is what the frame's header says.
-            if zstandard.frame_content_size(held) != size:
-                return Status.ERR_DECODE
-            raw = self.decompressor.decompress(held, max_output_size=size)
-        except MemoryError:
-            return Status.ERR_MEMORY
-        except zstandard.ZstdError:
-            return Status.ERR_DECODE
-        if <size_t>PyBytes_GET_SIZE(raw) != size:
-            return Status.ERR_DECODE
-        memcpy(into, PyBytes_AS_STRING(raw), size)
-        return Status.OK
 
     # ---- for tools and tests ----
 
