@@ -8,6 +8,7 @@ from libc.errno cimport EAGAIN, EINTR, errno
 from libc.stdint cimport int64_t
 from libc.string cimport memcpy
 
+from everwrite.server.common.util.tls_session cimport RECORD_BYTES, TlsSession
 from everwrite.server.requests.connections.connection cimport Connection, output_waiting
 from everwrite.server.requests.connections.sockets cimport (
     MSG_DONTWAIT, MSG_NOSIGNAL, SHUT_RD, connection_receive, send, shutdown, socket_advance, socket_ended,
@@ -28,7 +29,6 @@ cdef extern from "<poll.h>" nogil:
     short POLLRDHUP
 
 cdef enum:
-    RECORD_BYTES = 16 << 10
     HANDSHAKE_RECORD = 22
     ENCRYPT_BYTES = 64 << 10
     ENCRYPTS_MAX = 16                   # per send, so that other clients get their turn
@@ -41,19 +41,14 @@ cdef dict sessions = {}
 
 @cython.final
 cdef class _Session:
-    cdef object tls
-    cdef object incoming
-    cdef object outgoing
-    cdef bytes ciphertext               # taken from `outgoing`; the socket has it up to `offset`
+    cdef TlsSession tls
+    cdef bytes ciphertext               # taken from `tls`; the socket has it up to `offset`
     cdef Py_ssize_t offset
     cdef size_t covered                 # bytes of the connection's output that are encrypted but not sent
     cdef bint greeted
-    cdef bint established
-    cdef bint ended                     # nothing more can be received
 
     def __cinit__(self, context):
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.tls = context.wrap_bio(self.incoming, self.outgoing, server_side=True)
+        self.tls = TlsSession(context, server_side=True)
         self.ciphertext = b""
 
     cdef int flush(self, int descriptor) except -2:
@@ -63,7 +58,7 @@ cdef class _Session:
         cdef size_t size
         while True:
             if self.offset == len(self.ciphertext):
-                self.ciphertext = self.outgoing.read() if self.outgoing.pending else b""
+                self.ciphertext = self.tls.output() if self.tls.output_bytes() else b""
                 self.offset = 0
                 if not self.ciphertext:
                     return 1
@@ -91,43 +86,24 @@ cdef class _Session:
 
     cdef int64_t decrypt(self, Connection* c, char* data, size_t count, size_t size) except -2:
         """Replace `count` bytes of ciphertext at `data` by at most `size` of plaintext. Returns how many, or -1."""
-        cdef size_t filled = 0
-        cdef bytes piece
-        if self.ended or not (self.greeted or data[0] == HANDSHAKE_RECORD):
+        if self.tls.ended or not (self.greeted or data[0] == HANDSHAKE_RECORD):
             return -1
         self.greeted = True
-        self.incoming.write(PyMemoryView_FromMemory(data, count, PyBUF_READ))
-        try:
-            if not self.established:
-                self.tls.do_handshake()
-                self.established = True
-            while self.incoming.pending and not self.ended:
-                piece = self.tls.read(RECORD_BYTES)
-                if <size_t>len(piece) > size - filled:
-                    return -1
-                memcpy(data + filled, PyBytes_AS_STRING(piece), len(piece))
-                filled += len(piece)
-                self.ended = not piece
-        except ssl.SSLWantReadError:
-            pass
-        except ssl.SSLError as error:
-            logger.debug("TLS with %s failed: %s [event=tls_failed]", (<bytes>c.socket.peer).decode(), error)
-            self.ended = True
-        if self.outgoing.pending > CONTROL_BYTES_MAX:
+        cdef bytes plaintext = self.tls.decrypt(PyMemoryView_FromMemory(data, count, PyBUF_READ))
+        if self.tls.error is not None:
+            logger.debug("TLS with %s failed: %s [event=tls_failed]", (<bytes>c.socket.peer).decode(), self.tls.error)
+        if <size_t>len(plaintext) > size or self.tls.output_bytes() > CONTROL_BYTES_MAX:
             return -1
-        if self.ended:
-            if filled == 0:
+        if self.tls.ended:
+            if not plaintext:
                 return -1
             # The poller then reports the end, even if the client keeps its socket open.
             shutdown(c.socket.source.descriptor, SHUT_RD)
-        return filled
+        memcpy(data, PyBytes_AS_STRING(plaintext), len(plaintext))
+        return len(plaintext)
 
     cdef int end(self, int descriptor) except -2:
-        if self.established:
-            try:
-                self.tls.unwrap()
-            except ssl.SSLError:
-                pass    # it wants the client's close_notify, which nothing waits for
+        self.tls.close()
         # After a failure this sends the alert that tells the client why.
         return self.flush(descriptor)
 
@@ -179,4 +155,4 @@ cdef bint peer_closed(const Connection* c) noexcept nogil:
 
 
 cdef bint tls_in_handshake(const Connection* c) noexcept:
-    return uses_tls(c) and not (<_Session>sessions[c.socket.source.descriptor]).established
+    return uses_tls(c) and not (<_Session>sessions[c.socket.source.descriptor]).tls.established

@@ -14,7 +14,6 @@ from libc.errno cimport EAGAIN, EINTR, errno
 import fcntl
 import os
 import socket
-import ssl
 import struct
 import termios
 
@@ -30,7 +29,6 @@ cdef extern from "<sys/socket.h>" nogil:
 
 cdef enum:
     RECEIVE_BYTES = 64 << 10
-    RECORD_BYTES = 16 << 10             # the most that one read decrypts
     COPIED_BYTES = 4 << 10              # copying so much costs less than a memoryview
 
 cdef object _COUNT = struct.Struct("i")
@@ -54,13 +52,7 @@ cdef class TlsSocket:
     def __init__(self, stream, context, *, bint server_side=False):
         self.socket = socket.socket(fileno=stream.socket.detach())
         self.descriptor = self.socket.fileno()
-        self._received = ssl.MemoryBIO()
-        self._encrypted = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._received, self._encrypted, server_side=server_side)
-        # The object behind it has the same methods, without a Python frame around each.
-        native = getattr(self._tls, "_sslobj", self._tls)
-        self._tls_read, self._tls_write = native.read, native.write
-        self._put_received, self._take_encrypted = self._received.write, self._encrypted.read
+        self._tls = TlsSession(context, server_side=server_side)
         self._unsent = b""
 
     def getpeercert(self):
@@ -74,26 +66,24 @@ cdef class TlsSocket:
     async def handshake(self):
         """Agree on keys, and verify the other side's certificate."""
         while True:
-            try:
-                self._tls.do_handshake()
-            except ssl.SSLWantReadError:
-                await self.flush()
-                await self.readable()
-                self._receive()
-                if self._ended:
-                    raise ConnectionResetError("the peer has closed the connection within the TLS handshake") from None
-            except ssl.SSLError:
-                self._send()  # what tells the other side why
-                raise
-            else:
-                return await self.flush()
+            self._tls.handshake()
+            if self._tls.error is not None:
+                self._send()  # the alert that tells the peer why
+                raise self._tls.error
+            await self.flush()
+            if self._tls.established:
+                return
+            await self.readable()
+            self._receive()
+            if self._tls.ended:
+                raise ConnectionResetError("the peer has closed the connection within the TLS handshake")
 
     # -- sending ----------------------------------------------------------------------------------
 
     @property
     def untaken(self):
         """How many bytes wait for the socket, or in it until the other side confirms them, where the system tells."""
-        waiting = len(self._unsent) - self._sent + self._encrypted.pending
+        waiting = len(self._unsent) - self._sent + self._tls.output_bytes()
         self._check_open()
         try:
             return waiting + int(_COUNT.unpack(fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(_COUNT.size)))[0])
@@ -102,13 +92,12 @@ cdef class TlsSocket:
 
     def write(self, data):
         """Send as much as the socket takes now, and keep the rest for `flush`."""
-        self._tls_write(data)
+        self._tls.write(data)
         self._send()
 
     def encrypt(self, data):
         """The next TLS record, with `data`. The caller sends it, so `write` cannot be used any more."""
-        self._tls_write(data)
-        return self._take_encrypted()
+        return self._tls.encrypt(data)
 
     async def flush(self):
         """Send all that waits."""
@@ -125,7 +114,7 @@ cdef class TlsSocket:
     cdef _send(self):
         cdef ssize_t count
         if not self.waiting:
-            self._unsent, self._sent = self._take_encrypted(), 0
+            self._unsent, self._sent = self._tls.output(), 0
         while self._sent < len(self._unsent):
             self._check_open()
             count = send(
@@ -137,7 +126,7 @@ cdef class TlsSocket:
                 return _raise_unless_busy(errno)
             self._sent += count
             if self.waiting and self._sent == len(self._unsent):
-                self._unsent, self._sent = self._take_encrypted(), 0
+                self._unsent, self._sent = self._tls.output(), 0
         self._unsent, self._sent, self.waiting = b"", 0, False
 
     # -- receiving --------------------------------------------------------------------------------
@@ -155,39 +144,16 @@ cdef class TlsSocket:
     cpdef read_now(self, Py_ssize_t size):
         """Up to `size` bytes; None while there are none, and b"" after the end."""
         while True:
-            # A read without input costs an exception.
-            if (self._undecrypted or self._ended) and (data := self._decrypt(size)) is not None:
+            if self._tls.undecrypted and (data := self._tls.read(size)):
                 return data
+            if self._tls.error is not None:
+                raise self._tls.error
+            if self._tls.ended:
+                return b""
             if not self._receive():
                 return None
 
-    cdef _decrypt(self, Py_ssize_t size):
-        cdef list pieces = []
-        cdef bytes piece
-        # The library allocates what is asked for, and most messages are short.
-        cdef Py_ssize_t asked = min(size, self._arrived, <Py_ssize_t>RECORD_BYTES) or 1
-        while True:
-            try:
-                piece = self._tls_read(asked)
-            except ssl.SSLWantReadError:
-                self._undecrypted = False
-                break
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-                piece = b""
-            if not piece:
-                self._ended = True
-                break
-            pieces.append(piece)
-            size -= len(piece)
-            self._undecrypted = self._received.pending or (len(piece) == asked and self._tls.pending())
-            if size == 0 or not self._undecrypted:
-                break
-            asked = min(size, <Py_ssize_t>RECORD_BYTES)
-        if pieces:
-            return pieces[0] if len(pieces) == 1 else b"".join(pieces)
-        return b"" if self._ended else None
-
-    cdef bint _receive(self) except -1:
+    cdef bint _receive(self, bint discard=False) except -1:
         """Take bytes from the socket; whether there were any, or the end."""
         self._check_open()
         cdef ssize_t count = recv(self.descriptor, _ciphertext, RECEIVE_BYTES, MSG_DONTWAIT)
@@ -195,15 +161,12 @@ cdef class TlsSocket:
         if count < 0:
             _raise_unless_busy(errno)
             return False
-        if count:
-            self._undecrypted, self._arrived = True, count
-            if count <= COPIED_BYTES:
-                self._put_received(_ciphertext[:count])
-            else:
-                self._put_received(PyMemoryView_FromMemory(_ciphertext, count, PyBUF_READ))
+        if count and discard:
+            return True
+        if count <= COPIED_BYTES:
+            self._tls.feed(_ciphertext[:count])
         else:
-            self._ended = True
-            self._received.write_eof()
+            self._tls.feed(PyMemoryView_FromMemory(_ciphertext, count, PyBUF_READ))
         return True
 
     # -- ending -----------------------------------------------------------------------------------
@@ -211,14 +174,11 @@ cdef class TlsSocket:
     async def aclose(self):
         """Send what waits and the end of the stream, then close. Closes, too, when that fails or is cancelled."""
         try:
-            try:
-                self._tls.unwrap()
-            except ssl.SSLError:
-                pass  # it waits for the other side's end, which this side needn't
+            self._tls.close()
             await self.flush()
             # What is unread at the close makes it a reset, and the other side may lose what was sent last.
-            while not self._ended and self._receive():
-                self._received.read()
+            while not self._tls.ended and self._receive(discard=True):
+                pass
         finally:
             self.close()
 

@@ -1,1 +1,1 @@
-"""The HTTP/1.1 server: connections, parsing, TLS and responses."""
+"""The HTTP/1.1 server: connections, parsing and responses."""

@@ -13,9 +13,9 @@ from typing import Final
 import trio
 
 from everwrite.server.common.util.fair_shares import ByteBudget
+from everwrite.server.common.util.tls_session import TlsSession
 from everwrite.server.services.web.transport.limits import Limits
 from everwrite.server.services.web.transport.parser import RequestParser
-from everwrite.server.services.web.transport.tls_layer import TlsLayer
 
 __all__ = ["READ_BYTES", "ClientDisconnected", "Wire"]
 
@@ -45,7 +45,7 @@ class Wire:
         self.descriptor = stream.socket.fileno() if isinstance(stream, trio.SocketStream) else None
         self.client = _address(stream, "getpeername")
         self.local = _address(stream, "getsockname")
-        self.tls: TlsLayer | None = None
+        self.tls: TlsSession | None = None
         self.ended = False
         self.certified = False
         self.unsent = b""
@@ -60,11 +60,11 @@ class Wire:
 
     async def start_tls(self, context: ssl.SSLContext) -> bool:
         """Run the handshake; False if it fails."""
-        self.tls = tls = TlsLayer(context)
+        self.tls = tls = TlsSession(context, server_side=True)
         while not (tls.established or self.ended):
             await self.read()
             await self._send(tls.output())
-        self.certified = tls.certified
+        self.certified = tls.established and bool(tls.getpeercert())
         return tls.established
 
     async def read(self) -> int:
@@ -164,7 +164,8 @@ class Wire:
         dropped = 0
         with trio.move_on_after(self._limits.linger_seconds):
             if self.tls is not None:
-                await self._send(self.tls.close())
+                self.tls.close()
+                await self._send(self.tls.output())
             if isinstance(self._stream, trio.abc.HalfCloseableStream) and not self.ended:
                 await self._stream.send_eof()
             while dropped < self._limits.linger_bytes_max and not self.ended:
