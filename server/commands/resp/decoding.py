@@ -4,16 +4,25 @@ from __future__ import annotations
 
 from typing import Any
 
-import hiredis
+from hiredis import Reader, ReplyError
 
-__all__ = ["decode", "error_text"]
+__all__ = ["ReplyError", "decode", "decode_all", "error_text"]
 
 
 def decode(reply: bytes) -> Any:
-    """The value of one complete RESP reply. An error reply is returned as a `hiredis.ReplyError`."""
-    reader = hiredis.Reader()
+    """The value of one complete RESP reply. An error reply is returned as a `ReplyError`."""
+    reader = Reader()
     reader.feed(reply)
     return reader.gets()
+
+
+def decode_all(replies: bytes) -> list[Any]:
+    """The values of the complete replies in a pipeline's output."""
+    reader, values = Reader(notEnoughData=...), []
+    reader.feed(replies)
+    while (value := reader.gets()) is not ...:
+        values.append(value)
+    return values
 
 
 def error_text(reply: bytes) -> str:

@@ -34,10 +34,9 @@ from everwrite.util.decimals cimport parse_integer
 
 import logging
 
-from hiredis import Reader
-
 from everwrite.errors import EverwriteError, ReadOnlyError
 from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.commands.resp.decoding import decode
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.commands.scripting import catalog, headers
 from everwrite.server.common.settings.node_config import NodeConfig
@@ -350,9 +349,8 @@ cdef class Interpreter:
         """Run a library without keeping it, and return the functions that it registers. Raises `CommandError`."""
         self._open()
         self.job.source = bytes_slice(source)
-        reader = Reader()
-        reader.feed(self._perform(_describe_library, b"ERR Error registering functions: "))
-        return [catalog.Function(name, flags, description) for name, flags, description, _ in reader.gets()]
+        functions = decode(self._perform(_describe_library, b"ERR Error registering functions: "))
+        return [catalog.Function(name, flags, description) for name, flags, description, _ in functions]
 
     def invalidate(self):
         """Drop all compiled code before the next script: the catalog may have changed without its version."""

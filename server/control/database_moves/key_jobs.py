@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-import hiredis
 import msgspec
 import trio
 from msgspec.structs import replace
@@ -19,6 +18,7 @@ from everwrite.server.commands.handlers.internal.loading import Words
 from everwrite.server.commands.handlers.internal.once_commands import moved_record
 from everwrite.server.commands.handlers.internal.overriding import late_values, scratch_store
 from everwrite.server.commands.handlers.key_sizes import measure_keys
+from everwrite.server.commands.resp.decoding import ReplyError, decode_all
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.common.util.refusal_texts import RefusalText
@@ -135,12 +135,10 @@ class KeyJobs:
     async def _run_batch(self, batch: list[Words]) -> list[object]:
         text, began = b"".join(map(request_of, batch)), trio.current_time()
         for _ in range(BATCH_ATTEMPTS):
-            reader = hiredis.Reader()
-            reader.feed(await self._remote.run_anywhere(text, Level.LOCAL_QUORUM, 2, BATCH_SECONDS))
-            replies = [reader.gets() for _ in batch]
-            errors = (str(each) for each in replies if isinstance(each, hiredis.ReplyError))
+            replies = decode_all(await self._remote.run_anywhere(text, Level.LOCAL_QUORUM, 2, BATCH_SECONDS))
+            errors = (str(each) for each in replies if isinstance(each, ReplyError))
             error = next((each for each in errors if not each.startswith("ERR")), "")
-            if not error and replies[-1] is not False:
+            if not error and len(replies) == len(batch):
                 return replies
             await trio.sleep(RETRY_SECONDS)
             if trio.current_time() > began + PATIENCE_SECONDS:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 from everwrite.server.commands.handlers.command_table import key_positions, row_of
-from everwrite.server.commands.resp.decoding import error_text
+from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.commands.resp.resp import Error, encode, reply_elements
 from everwrite.server.requests.scatter.scatter import GONE
 
@@ -32,7 +32,7 @@ class Split:
         if (failure := failure_of(replies, writes=self._row.writes)) is not None:
             return failure
         if self._row.split == "sum":
-            return encode(sum(int(reply[1:]) for reply in replies))
+            return encode(sum(map(decode, replies)))
         if self._row.split == "all_ok":
             return b"+OK\r\n"
         values: dict[int, bytes] = {}

@@ -25,9 +25,8 @@ from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport write_decimal
 
-import hiredis
-
 from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.commands.resp.decoding import decode_all
 
 cdef enum:
     # The keys share one request with the other arguments of EW.EXEC and a context.
@@ -155,10 +154,9 @@ cdef class Transactions:
         t.database = after.successor(before, t.database)
         if t.keys.size == 0:
             return 0
-        reader = hiredis.Reader()
-        reader.feed(slice_bytes(buffer_slice(&t.keys)))
+        keys = decode_all(slice_bytes(buffer_slice(&t.keys)))
         t.keys.size = 0
-        for key in iter(reader.gets, False):
+        for key in keys:
             number = before.number_of(key)
             if number is not None:
                 database = after.successor(before, before.ids[number])

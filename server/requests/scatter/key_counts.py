@@ -16,6 +16,7 @@ import trio
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import ProtocolError, Unavailable
+from everwrite.server.commands.resp.decoding import decode
 from everwrite.server.replication.protocol.wire.messages import Vector
 from everwrite.server.replication.protocol.wire.request_kinds import KEY_COUNT, POSITIONS
 from everwrite.server.requests.rpc.remote import request_in
@@ -92,5 +93,5 @@ class KeyCounts:
             text, flags = request_in(request.database, [b"DBSIZE"])
             reply = await self._listings.list_here(text, 2, seconds, flags)
             if reply and reply.startswith(b":") and self._is_settled(request.epoch):
-                return msgspec.msgpack.encode(int(reply[1:]))
+                return msgspec.msgpack.encode(decode(reply))
         raise Unavailable("this node does not store exactly its partitions now", required=1, alive=0)

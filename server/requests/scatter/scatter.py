@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.server.commands.handlers.command_table import has_flag
+from everwrite.server.commands.resp.decoding import decode
 from everwrite.server.commands.resp.resp import Error, encode, reply_elements
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.common.settings.consistency import Level
@@ -233,8 +234,8 @@ class Scatter:
                 else:
                     list_share(b"0")
 
-            name = key[key.index(b"\n") + 1 : -2]
-            if key == b"$-1\r\n":
+            name = decode(key)
+            if name is None:
                 ask_next()
             elif scope is not None and self._coordination.partition_of(key_map.stored(database, name)) not in scope:
                 list_share(b"0")
@@ -312,7 +313,7 @@ class Scatter:
                     self._part_counted(count, 0)
             else:
                 after, number = _scanned(outcome.data)
-                total = found + int(number[1:])
+                total = found + decode(number)
                 if after == b"0":
                     self._part_counted(count, total)
                 else:
@@ -414,7 +415,7 @@ class Scatter:
 def _scanned(reply: bytes) -> tuple[bytes, bytes]:
     """The cursor in a reply to SCAN, and its keys, encoded."""
     cursor, keys = reply_elements(reply)
-    return cursor.split(b"\r\n")[1], keys
+    return decode(cursor), keys
 
 
 def _unserved(reply: bytes) -> bytes:

@@ -15,7 +15,7 @@ from everwrite.server.commands.auth.passwords import SALT_BYTES
 from everwrite.server.commands.auth.rules import CATEGORIES, DEFAULT, OPEN_DEFAULT, RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import TABLE, row_of
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word, wrong_arity
-from everwrite.server.commands.resp.decoding import error_text
+from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.commands.resp.resp import Error, encode
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ class AclCommands:
                         raise CommandError(error_text(reply))
                     if reply.startswith(b"+"):
                         return bool(record)
-                    record = reply.partition(b"\r\n")[2][:-2]
+                    record = decode(reply)
                 raise CommandError("ERR the user keeps changing; nothing was done: try again")
             finally:
                 self._directory.refresh()

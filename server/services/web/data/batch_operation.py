@@ -6,10 +6,10 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from everwrite.client.replies import ErrorReply
 from everwrite.crdt.database_keys import database_of
 from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.handlers.internal.rest_commands import batch_failure, batch_keys
+from everwrite.server.commands.resp.decoding import ReplyError
 from everwrite.server.requests.rpc.remote import request_of
 from everwrite.server.services.web.data.operations import Call, Steps, json_reply, operation
 from everwrite.server.services.web.data.type_operations import score_of
@@ -60,7 +60,7 @@ def run_batch(call: Call) -> Steps:
     else:
         results = yield b"EW.EXEC_RO", b"0", b"".join(map(request_of, commands)), b"", *keys
     for index, result in enumerate(results):
-        if isinstance(result, ErrorReply):
+        if isinstance(result, ReplyError):
             raise error_of(batch_failure(index, str(result)))
     return json_reply(Results(_shown(results)))
 
@@ -81,6 +81,6 @@ def _shown(reply: Any) -> Any:
         case dict():
             pairs = [(_shown(name), _shown(value)) for name, value in reply.items()]
             return dict(pairs) if all(isinstance(name, str) for name, _ in pairs) else pairs
-        case ErrorReply():
+        case ReplyError():
             return {"error": str(reply)}
     return reply

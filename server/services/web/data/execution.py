@@ -11,11 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-import hiredis
-
 from everwrite import errors
-from everwrite.client.replies import ErrorReply
 from everwrite.server.commands.handlers.command_table import keys_of, row_of, with_stored_keys
+from everwrite.server.commands.resp.decoding import ReplyError, decode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.requests.deferred.intake import Result
@@ -63,10 +61,8 @@ _SERIAL: Final = Level.SERIAL
 
 def decoded(reply: bytes) -> Any:
     """The value of a RESP3 reply. Raises the exception for an error reply."""
-    reader = hiredis.Reader(replyError=ErrorReply)
-    reader.feed(reply)
-    value = reader.gets()
-    if isinstance(value, ErrorReply):
+    value = decode(reply)
+    if isinstance(value, ReplyError):
         raise error_of(str(value))
     return value
 
