@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -10,11 +9,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+import tomlkit
+
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.certs import RESERVED_NODES
 from everwrite.server.common.settings.config import NodeConfig, checked_config, file_values, parse_toml, suggestion
 from everwrite.server.common.settings.deployment_settings import Backup, Kubernetes, Resources, read_table
 from everwrite.server.common.settings.node_config import Peer
+from everwrite.server.common.settings.writer import toml_line
 from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN, is_host, is_loopback
 from everwrite.util.host_port import is_ip, join_host_port, split_host_port
 
@@ -345,13 +347,13 @@ def with_nodes(text: str, source: str, region: str, nodes: Mapping[str, Mapping[
     is_new = region not in expected["regions"]
     expected["regions"].setdefault(region, {}).update(entries)
     end = "\r\n" if "\r\n" in text else "\n"
-    added = [f"{_toml_key(name)} = {_toml_value(entry)}{end}" for name, entry in entries.items()]
+    added = [toml_line(name, entry) + end for name, entry in entries.items()]
     lines = (text if text.endswith("\n") else text + end).splitlines(keepends=True)
     if is_new:
-        places, added = [len(lines)], [end, f"[regions.{_toml_key(region)}]{end}", *added]
+        places, added = [len(lines)], [end, f"[regions.{tomlkit.key(region).as_string()}]{end}", *added]
     else:
         places = [at for at in range(len(lines), 0, -1) if lines[at - 1].strip()[:1] not in ("", "#")]
-    # The parser decides which position is inside the region's table.
+    # The parser decides which position is in the region's table. tomlkit would insert below the next one's comment.
     for at in places:
         edited = "".join([*lines[:at], *added, *lines[at:]])
         try:
@@ -363,13 +365,3 @@ def with_nodes(text: str, source: str, region: str, nodes: Mapping[str, Mapping[
         f"{source}: cannot be edited, since it has no line [regions.{region}]: add the nodes by hand, and run "
         "`everwrite cluster init`"
     )
-
-
-def _toml_key(name: str) -> str:
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else json.dumps(name)
-
-
-def _toml_value(value: Any) -> str:
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{_toml_key(key)} = {_toml_value(each)}" for key, each in value.items()) + " }"
-    return json.dumps(value)

@@ -1,4 +1,4 @@
-"""A configuration written as the file that is read to it again."""
+"""Writes TOML: single lines, and a node's whole configuration."""
 
 from __future__ import annotations
 
@@ -6,11 +6,19 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
+import tomlkit
 
 from everwrite.server.common.settings.config import SETTINGS, TABLES, Bucket, NodeConfig, Peer
 from everwrite.server.common.settings.main_settings import rank
 
-__all__ = ["to_toml"]
+__all__ = ["to_toml", "toml_line"]
+
+
+def toml_line(key: str, value: Any) -> str:
+    """`key = value` on one line, with a mapping as an inline table."""
+    if isinstance(value, Mapping):
+        return f"{tomlkit.key(key).as_string()} = {{ {', '.join(toml_line(*item) for item in value.items())} }}"
+    return _printable(tomlkit.dumps({key: msgspec.to_builtins(value, enc_hook=str)}).removesuffix("\n"))
 
 
 def to_toml(
@@ -22,8 +30,7 @@ def to_toml(
     """
 
     def line(key: str, value: Any, path: str) -> str:
-        text = f"{key} = {_toml_value(value)}"
-        return f"{text}  # {_toml_string(origins[path])[1:-1]}" if origins else text
+        return toml_line(key, value) + (f"  # {_printable(origins[path])}" if origins else "")
 
     lines = [
         line(setting.path, getattr(config, setting.path), setting.path)
@@ -53,12 +60,6 @@ def to_toml(
     return "\n".join(lines) + "\n"
 
 
-def _toml_value(value: Any) -> str:
-    if isinstance(value, tuple):
-        return f"[{', '.join(map(_toml_value, value))}]"
-    return str(value).lower() if isinstance(value, bool | int | float) else _toml_string(str(value))
-
-
-def _toml_string(text: str) -> str:
-    escape = {'"': '\\"', "\\": "\\\\"}
-    return '"' + "".join(escape.get(c) or (c if c.isprintable() else f"\\U{ord(c):08x}") for c in text) + '"'
+def _printable(text: str) -> str:
+    # tomlkit escapes only ASCII control characters, and the text may go to a terminal.
+    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from everwrite.server.common.settings.cluster_file import parse_cluster
 from everwrite.server.common.settings.deployment_settings import NODES_SERVICE
+from everwrite.server.common.settings.writer import toml_line
 from everwrite.server.tools.assessment.sizing import GIB, MIB, Machines
 
 __all__ = ["draft_cluster_file"]
@@ -29,12 +29,12 @@ def draft_cluster_file(
     domain = domain or (f"{NODES_SERVICE}.{namespace}.svc.cluster.local" if namespace else "db.example")
     lines = [
         "# Written by `everwrite assess`. Check the addresses, and run `everwrite cluster init` on this file.",
-        f"cluster = {_quoted(name)}",
+        toml_line("cluster", name),
         "",
         "[settings]",
         f'block_cache_bytes = "{machines.block_cache_bytes // MIB}MiB"',
         *[f'index_bytes = "{machines.index_bytes // GIB}GiB"'] * bool(machines.index_bytes),
-        *(f"{setting} = {_quoted(value)}" for setting, value in settings.items()),
+        *(toml_line(setting, value) for setting, value in settings.items()),
         "",
         "# Of each node.",
         "[resources]",
@@ -48,18 +48,13 @@ def draft_cluster_file(
         '# keep = "7d"',
     ]
     if namespace is not None:
-        lines += ["", "[kubernetes]", f"namespace = {_quoted(namespace)}"]
+        lines += ["", "[kubernetes]", toml_line("namespace", namespace)]
     for region in regions:
         nodes = (f"{region}-{number}" for number in range(machines.nodes))
-        lines += ["", f"[regions.{region}]", *(f"{node} = {_quoted(f'{node}.{domain}')}" for node in nodes)]
+        lines += ["", f"[regions.{region}]", *(toml_line(node, f"{node}.{domain}") for node in nodes)]
     if witness is not None:
-        entry = f'{witness}-0 = {{ address = {_quoted(f"{witness}-0.{domain}")}, roles = ["witness"] }}'
+        entry = toml_line(f"{witness}-0", {"address": f"{witness}-0.{domain}", "roles": ["witness"]})
         lines += ["", "# At a third site. It votes, and stores no keys.", f"[regions.{witness}]", entry]
     text = "\n".join(lines) + "\n"
     parse_cluster(text, "the cluster file")
     return text
-
-
-def _quoted(value: object) -> str:
-    # JSON's escapes are TOML's too, except for surrogate pairs.
-    return json.dumps(value, ensure_ascii=False)

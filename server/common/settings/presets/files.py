@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -15,6 +14,7 @@ from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import parse_toml, read_text, suggestion
 from everwrite.server.common.settings.global_settings import KINDS, Value, taken
 from everwrite.server.common.settings.presets.catalog import Preset, Rule
+from everwrite.server.common.settings.writer import toml_line
 
 __all__ = ["read_preset", "rules_as_toml"]
 
@@ -46,18 +46,10 @@ def rules_as_toml(rules: Iterable[Rule]) -> str:
     """The text of a file from which `read_preset` reads these rules."""
     lines = []
     for rule in rules:
-        lines += ["", "[[rules]]", f"prefixes = [{', '.join(map(_quoted, rule.prefixes))}]"]
-        if rule.settings:
-            pairs = ", ".join(f"{name} = {_quoted(value)}" for name, value in rule.settings.items())
-            lines.append(f"settings = {{ {pairs} }}")
-        lines += ["home = true"] * rule.home + [f"why = {_quoted(rule.why)}"]
+        values = {"prefixes": rule.prefixes, "settings": rule.settings or None, "home": rule.home or None}
+        lines += ["", "[[rules]]", *(toml_line(key, value) for key, value in values.items() if value is not None)]
+        lines.append(toml_line("why", rule.why))
     return "\n".join(lines[1:])
-
-
-def _quoted(value: Value) -> str:
-    # JSON's escapes are TOML's too, except for surrogate pairs.
-    text = json.dumps(value, ensure_ascii=False)
-    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)
 
 
 def _checked(table: Mapping[str, Any], struct: type[msgspec.Struct], where: str) -> dict[str, Any]:
