@@ -1,5 +1,7 @@
 """Commands on strings and counters: arguments in, store operations, replies in Redis's shapes."""
 
+from cpython.buffer cimport PyBUF_READ
+from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport memcmp, strlen
@@ -20,7 +22,6 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.key_commands cimport delete_unseen
 from everwrite.server.commands.handlers.lattice_commands cimport add_to_bounded
 from everwrite.server.commands.handlers.reply_sizes cimport measure_reply
-from everwrite.server.commands.types.strings.xxh3 cimport xxh3
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup, reply_value
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_count, reply_error_about, reply_not_integer, reply_status, reply_syntax_error, reply_wrong_arity,
@@ -32,6 +33,8 @@ from everwrite.server.commands.resp.values cimport integer_argument
 from everwrite.util.coding cimport Slice, buffer_reserve, empty_slice, slice_of
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
+
+from xxhash import xxh3_64_intdigest
 
 
 cdef enum:
@@ -150,6 +153,17 @@ cdef inline bint _is_same(Slice one, Slice other) noexcept nogil:
     return one.size == other.size and (one.size == 0 or memcmp(one.data, other.data, one.size) == 0)
 
 
+cdef bint _format_digest(Call* call, Slice value, const char* pattern, char* digest) noexcept with gil:
+    """Write the XXH3 hash of `value` in hexadecimal, with a terminator. False: an error was replied."""
+    try:
+        view = PyMemoryView_FromMemory(<char*>value.data, value.size, PyBUF_READ) if value.size else b""
+        snprintf(digest, HEX_DIGEST_BYTES + 1, pattern, <unsigned long long>xxh3_64_intdigest(view))
+    except MemoryError:
+        reply_status(call.reply, Status.ERR_MEMORY)
+        return False
+    return True
+
+
 cdef int _meets_condition(Call* call, Slice value, int comparison, Slice operand) noexcept nogil:
     """Whether a value passes a `Comparison`: 1 or 0, or -1 if the error was replied."""
     cdef char digest[HEX_DIGEST_BYTES + 1]
@@ -159,8 +173,7 @@ cdef int _meets_condition(Call* call, Slice value, int comparison, Slice operand
         reply_error(call.reply, b"ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
     elif operand.size != HEX_DIGEST_BYTES:
         reply_error(call.reply, b"ERR must be exactly 16 hexadecimal characters")
-    else:
-        snprintf(digest, sizeof(digest), b"%016llX", <unsigned long long>xxh3(value))
+    elif _format_digest(call, value, b"%016llX", digest):
         return is_word(operand, digest) == (comparison == COMPARE_DIGEST_EQUAL)
     return -1
 
@@ -403,9 +416,8 @@ cdef void run_digest(Store store, Call* call) noexcept nogil:
     cdef Slice value
     cdef char digest[HEX_DIGEST_BYTES + 1]
     cdef int found = op_get(store.keyspace, call.args[1], &value)
-    if found > 0:
-        snprintf(digest, sizeof(digest), b"%016llx", <unsigned long long>xxh3(value))
-    reply_value(call, found, slice_of(digest, HEX_DIGEST_BYTES))
+    if found <= 0 or _format_digest(call, value, b"%016llx", digest):
+        reply_value(call, found, slice_of(digest, HEX_DIGEST_BYTES))
 
 
 cdef void run_strlen(Store store, Call* call) noexcept nogil:
