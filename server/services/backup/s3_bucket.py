@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import re
 import threading
@@ -13,7 +12,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from everwrite.errors import BackupError, ConfigError
-from everwrite.server.services.backup.s3_settings import read_s3_settings
+from everwrite.server.services.backup.s3_settings import s3_options
 from everwrite.util.backoff import Backoff
 
 __all__ = ["S3Bucket"]
@@ -35,27 +34,23 @@ class S3Bucket:
 
     def __init__(self, bucket: str, prefix: str, warn: Callable[[str], object]) -> None:
         self.url = f"s3://{bucket}/{prefix}".rstrip("/")
-        settings = read_s3_settings(os.environ, warn)
         try:
+            options = s3_options(warn)
             from obstore.exceptions import BaseError
             from obstore.store import S3Store
         except ImportError:
-            raise ConfigError("s3:// needs obstore: pip install 'everwrite[s3]'") from None
+            raise ConfigError("s3:// needs obstore and boto3: pip install 'everwrite[s3]'") from None
         self._failures = (BaseError, OSError, ValueError)
         self._warn, self._has_answered, self._stopped = warn, False, threading.Event()
-        client: dict[str, Any] = {"allow_http": settings.endpoint.startswith("http://"), "timeout": "120s"}
-        if settings.authorities:
-            client["root_certificate"] = settings.authorities
         self._connect = partial(
             S3Store,
             bucket,
             prefix=prefix or None,
             # Objects are deleted one at a time anyway, and not every store has DeleteObjects.
             disable_bulk_delete=True,
-            client_options=client,
             # obstore's own retries are silent, cannot be interrupted, and skip some transient errors.
             retry_config={"max_retries": 0},
-            **settings.from_profile,
+            **options,
         )
         self._store = self._retried("", self._connect)
         # Only obstore has a listing's continuation token, so it repeats a failed page first, for a moment.

@@ -222,6 +222,7 @@ def test_reads_of_tables_and_of_the_log_are_audited_once(ew, server, caplog, mon
 @pytest.mark.parametrize("name", ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"])
 def test_a_malformed_s3_endpoint_is_refused(ew, monkeypatch, name):
     monkeypatch.setitem(sys.modules, "obstore.store", None)
+    monkeypatch.delenv("AWS_PROFILE", raising=False)
     for endpoint in ("127.0.0.1:8333", "", "http://", "http://127.0.0.1:port", "http://127.0.0.1/ a"):
         monkeypatch.setenv(name, endpoint)
         assert f"{name} must be unset or a URL" in ew.refusal(2, "backups", "list", "s3://backups/shop")

@@ -10,9 +10,10 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 import trustme
 
-from everwrite.errors import BackupError
+from everwrite.errors import BackupError, ConfigError
 from everwrite.server.services.backup import s3_bucket
 from everwrite.server.services.backup.destinations import open_destination
+from everwrite.server.services.backup.s3_settings import s3_options
 from tests.cluster.processes import HOST, lacks
 
 pytestmark = pytest.mark.soak
@@ -61,6 +62,8 @@ def s3(tmp_path, monkeypatch):
         server.names = []
         url = f"https://{HOST}:{server.server_port}"
         # Even a lookup of credentials must stay on loopback.
+        monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", url)
         variables = {"ENDPOINT_URL": url, "METADATA_ENDPOINT": url, "CA_BUNDLE": str(tmp_path / "ca.pem")}
         for name, value in (variables | {"ACCESS_KEY_ID": "id", "SECRET_ACCESS_KEY": "secret"}).items():
             monkeypatch.setenv(f"AWS_{name}", value)
@@ -117,13 +120,77 @@ def test_an_unknown_authority_is_named(s3, monkeypatch):
         open_destination("s3://bucket").get("a")
 
 
-def test_requests_are_signed_with_the_keys_of_a_profile(s3, tmp_path, monkeypatch):
-    (tmp_path / "aws").write_text("[profile p]\nregion=far\n[p]\naws_access_key_id=shop\naws_secret_access_key=s\n")
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+PROFILES = """
+[profile shop]
+region = far
+endpoint_url = {url}
+[profile process]
+region = far
+endpoint_url = {url}
+credential_process = echo '{{"Version": 1, "AccessKeyId": "process", "SecretAccessKey": "s"}}'
+[profile failing]
+credential_process = false
+[profile keyless]
+region = far
+[profile nested]
+services = local
+aws_access_key_id = id
+aws_secret_access_key = hunter2
+[profile folded]
+aws_access_key_id = hunter2
+  more
+aws_secret_access_key = hunter2
+"""
+
+
+@pytest.fixture
+def profiles(s3, tmp_path, monkeypatch):
+    """Selects the profile `shop`, and unsets the variables that would override it."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "config").write_text(PROFILES.format(url=os.environ["AWS_ENDPOINT_URL"]))
+    (tmp_path / "keys").write_text("[shop]\naws_access_key_id=shop\naws_secret_access_key=hunter2%\n")
+    (tmp_path / "broken").write_text("hunter2")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL"):
         monkeypatch.delenv(name)
-    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
-        monkeypatch.setenv(name, str(tmp_path / "aws"))
-    monkeypatch.setenv("AWS_PROFILE", "p")
-    open_destination("s3://bucket").get("a")
+    files = {"AWS_CONFIG_FILE": "config", "AWS_SHARED_CREDENTIALS_FILE": "keys", "BOTO_CONFIG": "absent"}
+    for name, value in (files | {"AWS_PROFILE": "shop"}).items():
+        monkeypatch.setenv(name, value)
+
+
+@pytest.mark.parametrize(
+    ("variables", "key", "region"),
+    [
+        ({}, "shop", "far"),
+        ({"AWS_PROFILE": "process"}, "process", "far"),
+        ({"AWS_ACCESS_KEY_ID": "own", "AWS_SECRET_ACCESS_KEY": "s", "AWS_REGION": "near"}, "own", "near"),
+    ],
+)
+def test_a_profile_gives_what_the_variables_do_not(s3, profiles, monkeypatch, variables, key, region):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    open_destination("s3://bucket", pytest.fail).get("a")
     [signature] = s3.signatures
-    assert ("Credential=shop/" in signature, "/far/s3/" in signature) == (True, True)
+    assert (f"Credential={key}/" in signature, f"/{region}/s3/" in signature) == (True, True)
+
+
+def test_a_missing_profile_leaves_the_credentials_to_obstore(profiles, monkeypatch):
+    monkeypatch.setenv("AWS_PROFILE", "absent")
+    assert s3_options((warnings := []).append)["credential_provider"] is None
+    assert ["(absent) could not be found" in each for each in warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "message"),
+    [
+        ("AWS_PROFILE", "nested", "set AWS_ENDPOINT_URL"),
+        ("AWS_PROFILE", "folded", "aws_access_key_id of AWS_PROFILE contains a line break"),
+        ("AWS_PROFILE", "failing", "cannot get credentials: .*custom-process"),
+        ("AWS_PROFILE", "keyless", "cannot get credentials"),
+        ("AWS_CONFIG_FILE", "broken", "Unable to parse config file: broken"),
+    ],
+)
+def test_an_unusable_profile_is_named_without_its_secrets(profiles, monkeypatch, name, value, message):
+    monkeypatch.setenv(name, value)
+    with pytest.raises(ConfigError, match=message) as caught:
+        s3_options(pytest.fail)
+    assert "hunter2" not in str(caught.value)
