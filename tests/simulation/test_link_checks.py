@@ -28,5 +28,5 @@ def test_the_checks_pass_without_a_cut(sizes):
 def test_the_checks_find_a_cut_that_leaves_no_path(how):
     cluster = started(1, 1)
     home, away = cluster.nodes
-    with pytest.raises(Stalled, match=f"no homed writes at {away}.* no replication from {home} to {away}"):
+    with pytest.raises(Stalled, match=f"no homed writes at {away} for .* no replication from "):
         cluster.suffer(Cut([away], [home, cluster.witness], how))

@@ -5,6 +5,9 @@ from collections import Counter, defaultdict
 from itertools import pairwise, product
 
 RESUME_SECONDS = 10.0
+# Ends the name of a client that writes at ONE. Its writes travel in its node's log, and all others in the leader's.
+AT_ONE = "@ONE"
+KINDS = ("plain", "homed", "replication")  # of delays
 # The ways in which a node can lose a link: its packets are dropped silently, or a firewall rejects its connections.
 # `out` and `in` affect only the packets or dials from and to that node.
 CUTS = ("dropped", "dropped-out", "dropped-in", "refused", "refused-out", "refused-in")
@@ -30,17 +33,19 @@ def directed(near, far, how):
 
 
 class LinkHistory:
-    """A client at each of the nodes `names` increments a plain counter of its own, and one a shared, homed counter.
+    """At each of the nodes `names`, two clients increment plain counters of their own, and one a shared, homed counter.
 
-    A third reads all plain counters from its node's replica. `clock` gives seconds.
+    A fourth reads all plain counters from its node's replica. `writers` names the plain clients. `clock` gives seconds.
     """
 
     def __init__(self, names, clock):
         self._clock = clock
+        self.writers = [name + level for name in names for level in ("", AT_ONE)]
+        clients = {"plain": self.writers, "homed": names}
         # Each history is a list of (time, value), oldest first.
-        self._writes = {kind: {name: [] for name in names} for kind in ("plain", "homed")}
-        self._errors = {kind: {name: [] for name in names} for kind in ("plain", "homed")}
-        self._seen = {(writer, reader): [] for writer in names for reader in names}
+        self._writes = {kind: {name: [] for name in clients[kind]} for kind in clients}
+        self._errors = {kind: {name: [] for name in clients[kind]} for kind in clients}
+        self._seen = {(writer, reader): [] for writer in self.writers for reader in names}
         self._holders = defaultdict(list)
 
     def wrote(self, kind, name, value):
@@ -67,14 +72,19 @@ class LinkHistory:
     def violations(self, start, end):
         """The promises that were broken between these times. A role flaps if it returns to an earlier holder."""
         delays, moves = self._delays(start, end), self._moves(start, end)
-        found = [f"no {what} for {delay:.1f} s" for what, delay in delays.items() if delay > RESUME_SECONDS]
+        found = []
+        for kind in KINDS:
+            if late := [what for what, delay in delays.items() if what.startswith(kind) and delay > RESUME_SECONDS]:
+                slowest = max(late, key=delays.get)
+                others = f", and {len(late) - 1} similar stalls" * (len(late) > 1)
+                found.append(f"no {slowest} for {delays[slowest]:.1f} s{others}")
         found += [f"a plain write failed {text}" for text in self._errors_of("plain", start, end)]
         return found + [f"the {role} flaps: {names}" for role, names in moves.items() if len({*names}) < len(names)]
 
     def summary(self, start, end):
         """The longest delays, the roles that have moved, and the errors of homed writes."""
         delays, lines = self._delays(start, end), []
-        for kind in ("plain", "homed", "replication"):
+        for kind in KINDS:
             slowest = max((each for each in delays if each.startswith(kind)), key=delays.get)
             lines.append(f"{delays[slowest]:.1f} s without {slowest}")
         lines += [f"{role}: {' > '.join(names)}" for role, names in self._moves(start, end).items()]
@@ -85,7 +95,8 @@ class LinkHistory:
         found = []
         for name, writes in self._writes["plain"].items():
             values = [value for _, value in writes]
-            if not self._errors["plain"][name] and values != list(range(1, len(values) + 1)):
+            is_exact = not (name.endswith(AT_ONE) or self._errors["plain"][name])
+            if is_exact and values != list(range(1, len(values) + 1)):
                 found.append(f"the plain counter of {name} went {values}")
         # A failover may lose the last writes of the former home.
         if len({holder for _, holder in self._holders["home"]}) == 1:

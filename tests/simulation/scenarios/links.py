@@ -18,7 +18,7 @@ from tests.simulation.harness.disks import Disk
 from tests.simulation.harness.failover import FailoverNode
 from tests.simulation.harness.scenario import SETTLE_SECONDS, Plan
 from tests.simulation.harness.witness import WitnessSite
-from tests.support.link_history import RESUME_SECONDS, LinkHistory
+from tests.support.link_history import AT_ONE, RESUME_SECONDS, LinkHistory
 
 PREFIX: Final = b"homed:"
 # A cut outlasts every lease and timeout, so that a stall which begins late is found too.
@@ -57,8 +57,9 @@ class LinkScenario(ClusterScenario):
         self._until(lambda: all(node.path.is_ready() for node in self.nodes), "every node is ready")
         self.seen = LinkHistory([node.name for node in self.nodes], lambda: self.world.now)
         for node in self.nodes:
-            self._write(node, "plain", b"plain:" + node.name.encode())
-            self._write(node, "homed", PREFIX + b"counter")
+            self._write(node, "plain", node.name, 0)
+            self._write(node, "plain", node.name + AT_ONE, Level.ONE)
+            self._write(node, "homed", node.name, 0)
             self._read(node)
         self._watch_roles()
         self._until(lambda: self.seen.has_progressed(0.0), "every client writes")
@@ -133,22 +134,24 @@ class LinkScenario(ClusterScenario):
     def _again(self, action: Callable[..., None], *arguments: Any) -> None:
         self.world.after(PAUSE_SECONDS * self.random.uniform(0.5, 1.5), action, *arguments)
 
-    def _write(self, node: FailoverNode, kind: str, key: bytes) -> None:
+    def _write(self, node: FailoverNode, kind: str, name: str, level: int) -> None:
+        key = PREFIX + b"counter" if kind == "homed" else name.encode()
+
         def done(replies: list[Any]) -> None:
             self.world.tell(f"{node}: INCR {key!r} -> {replies[0]}")
-            (self.seen.failed if isinstance(replies[0], Exception) else self.seen.wrote)(kind, node.name, replies[0])
-            self._again(self._write, node, kind, key)
+            (self.seen.failed if isinstance(replies[0], Exception) else self.seen.wrote)(kind, name, replies[0])
+            self._again(self._write, node, kind, name, level)
 
-        node.path.send_pipeline([[b"INCR", key]], 0, node.settings.request_timeout, done)
+        node.path.send_pipeline([[b"INCR", key]], level, node.settings.request_timeout, done)
 
     def _read(self, node: FailoverNode) -> None:
         def done(replies: list[Any]) -> None:
-            for writer, reply in zip(self.nodes, replies, strict=True):
+            for writer, reply in zip(self.seen.writers, replies, strict=True):
                 if not isinstance(reply, Exception):
-                    self.seen.saw(writer.name, node.name, reply)
+                    self.seen.saw(writer, node.name, reply)
             self._again(self._read, node)
 
-        commands = [[b"GET", b"plain:" + writer.name.encode()] for writer in self.nodes]
+        commands = [[b"GET", writer.encode()] for writer in self.seen.writers]
         node.path.send_pipeline(commands, Level.ONE, node.settings.request_timeout, done)
 
     def _watch_roles(self) -> None:
