@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import hiredis
-
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, WRITE
 from everwrite.server.commands.handlers.index_catalog import (
@@ -17,6 +15,7 @@ from everwrite.server.commands.handlers.index_catalog import (
     record_of,
 )
 from everwrite.server.commands.resp.arguments import OK, CommandError, shown
+from everwrite.server.commands.resp.decoding import ReplyError, decode
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.search.messages import Context
 from everwrite.server.search.querying.options import TIMEOUT_MS_MAX
@@ -155,11 +154,10 @@ class CatalogCommand:
     async def _delete_page(self, name: bytes) -> bool:
         """Delete some documents. Returns whether there may be more."""
         search = [b"FT.SEARCH", name, b"*", b"NOCONTENT", b"LIMIT", b"0", b"%d" % DELETED_PER_PAGE]
-        reader = hiredis.Reader(replyError=CommandError)
         context = Context(None, 3, TIMEOUT_MS_MAX / 1000)
-        reader.feed(await self.router.gather(self.client, search, context, at_leaders=True))
-        if isinstance(page := reader.gets(), CommandError):
-            raise page
+        page = decode(await self.router.gather(self.client, search, context, at_leaders=True))
+        if isinstance(page, ReplyError):
+            raise CommandError(str(page))
         if PARTLY_ELSEWHERE.encode() in page[b"warning"]:
             raise CommandError(f"RESIDENCY {PARTLY_ELSEWHERE}: use DD in a region that has them all")
         if self.client.closed:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from everwrite.server.commands.resp.decoding import decode
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -57,4 +59,4 @@ class SearchHost:
     async def put_index(self, client: Client, number: int, name: bytes, expected: bytes, record: bytes) -> bytes | None:
         """Run EW.PUTINDEX. Returns None, or the record that is there instead of `expected`. Raises `CommandError`."""
         reply = await self.sweeps.write(client, [b"EW.PUTINDEX", b"%d" % number, name, expected, record])
-        return reply[reply.index(b"\n") + 1 : -2] if reply.startswith(b"$") else None
+        return decode(reply) if reply.startswith(b"$") else None
