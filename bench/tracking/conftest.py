@@ -1,4 +1,4 @@
-"""The options, the two builds and the report of `pytest bench/tracking`."""
+"""The options, the builds and the report of `pytest bench/tracking`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from bench.tracking.comparison import TRIALS_MIN, Comparison, Round, Trial, alte
 from bench.tracking.workloads import Build, Workload
 from tests.compat.releases import PREVIOUS_RELEASE, RELEASES, ROOT, build_release, package_path
 
-BUILDS = pytest.StashKey[tuple[str, str]]()
-COMPARISONS = pytest.StashKey[dict[str, Comparison]]()
+# Never raised: against the previous release alone, losses within the tolerance would add up.
+FIXED_BASELINE = "0.5"
+INTERPRETERS = pytest.StashKey[dict[str, str]]()  # by build
+COMPARISONS = pytest.StashKey[dict[str, dict[str, Comparison]]]()  # by baseline and row
 
 
 class CandidateClock:
@@ -36,7 +38,8 @@ CLOCK = CandidateClock()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("tracking", "performance tracking; a BUILD is a release, a git revision or an interpreter")
-    group.addoption("--baseline", default=PREVIOUS_RELEASE, metavar="BUILD", help="default: %(default)s")
+    default = f"{PREVIOUS_RELEASE} and {FIXED_BASELINE}"
+    group.addoption("--baseline", action="append", metavar="BUILD", help=f"may be repeated; default: {default}")
     group.addoption("--candidate", default=sys.executable, metavar="BUILD", help="default: this interpreter")
     group.addoption("--tolerance", type=float, default=5.0, metavar="PERCENT", help="default: %(default)s")
 
@@ -54,6 +57,15 @@ def interpreter_of(build: str) -> str:
     return str(build_release(commit))
 
 
+def baselines(config: pytest.Config) -> list[str]:
+    return list(dict.fromkeys(config.option.baseline or (PREVIOUS_RELEASE, FIXED_BASELINE)))
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "baseline" in metafunc.fixturenames:
+        metafunc.parametrize("baseline", baselines(metafunc.config), scope="session")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         if "track" in getattr(item, "fixturenames", ()):
@@ -68,8 +80,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     # With the first, both builds would import the same code. With the second, only one might have bytecode.
     for name in ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE"):
         os.environ.pop(name, None)
-    config.stash[BUILDS] = interpreter_of(config.option.baseline), interpreter_of(config.option.candidate)
-    for role, python in zip(("baseline", "candidate"), config.stash[BUILDS], strict=True):
+    roles = {config.option.candidate: "candidate"} | dict.fromkeys(baselines(config), "baseline")
+    config.stash[INTERPRETERS] = {build: interpreter_of(build) for build in roles}
+    for role, python in zip(roles.values(), config.stash[INTERPRETERS].values(), strict=True):
         try:
             print(f"{role}: {package_path(python)}")
         except subprocess.CalledProcessError:
@@ -91,16 +104,18 @@ def one_cpu() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def builds(pytestconfig: pytest.Config, one_cpu: None) -> Iterator[Callable[[int], list[Build]]]:
+def builds(pytestconfig: pytest.Config, baseline: str, one_cpu: None) -> Iterator[Callable[[int], list[Build]]]:
     """`builds(n)` is the baseline and the candidate for trial `n` of every row."""
+    pythons = [pytestconfig.stash[INTERPRETERS][build] for build in (baseline, pytestconfig.option.candidate)]
     with ExitStack() as stack:
-        yield cache(lambda _trial: [Build(python, stack) for python in pytestconfig.stash[BUILDS]])
+        yield cache(lambda _trial: [Build(python, stack) for python in pythons])
 
 
 @pytest.fixture
 def track(request: pytest.FixtureRequest, benchmark: Any, builds: Callable[[int], list[Build]]) -> Callable[..., None]:
     """`track(workload, method)` compares the builds, and fails the test if the candidate has regressed."""
-    config = request.config
+    config, against = request.config, request.getfixturevalue("baseline")
+    row = request.node.name.removeprefix("test_").replace(f"[{against}-", "[").removesuffix(f"[{against}]")
 
     def compare(workload: Workload, method: Callable[[Round, Round], Trial] = alternate) -> None:
         comparison = Comparison(1 + config.option.tolerance / 100)
@@ -119,7 +134,7 @@ def track(request: pytest.FixtureRequest, benchmark: Any, builds: Callable[[int]
         benchmark.pedantic(add_trial, rounds=TRIALS_MIN)
         while not comparison.decided:
             add_trial()
-        config.stash.setdefault(COMPARISONS, {})[request.node.name.removeprefix("test_")] = comparison
+        config.stash.setdefault(COMPARISONS, {}).setdefault(against, {})[row] = comparison
         benchmark.extra_info.update(comparison.median._asdict(), trials=[each._asdict() for each in comparison.trials])
         if comparison.regressed:
             change = comparison.median.ratio - 1
@@ -129,8 +144,8 @@ def track(request: pytest.FixtureRequest, benchmark: Any, builds: Callable[[int]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if comparisons := config.stash.get(COMPARISONS, None):
-        terminalreporter.section("CPU microseconds per operation")
+    for baseline, comparisons in config.stash.get(COMPARISONS, {}).items():
+        terminalreporter.section(f"CPU microseconds per operation, against {baseline}")
         terminalreporter.write_line(f"{'row':28} {'baseline':>12} {'candidate':>12} {'change':>8}")
         for name, comparison in comparisons.items():
             verdict = "  REGRESSED" if comparison.regressed else ""

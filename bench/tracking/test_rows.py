@@ -12,11 +12,12 @@ import pytest
 
 from bench.tracking.clients import RedisConnection, exchange
 from bench.tracking.comparison import overlap
-from bench.tracking.workloads import Load, embedded, idling, serving, starting
+from bench.tracking.workloads import Load, embedded, forwarding, idling, importing, serving, starting
 
 Track = Callable[..., None]
 
 KEYS = 2000
+RANKED_MEMBERS = 200_000
 VALUE = "x" * 100
 SCRIPT = "redis.call('set', KEYS[1], ARGV[1]) return redis.call('get', KEYS[1])"
 SET, GET = f"set key:{{i}} {VALUE}", "get key:{i}"
@@ -45,6 +46,10 @@ def commands(pattern: str, count: int = KEYS) -> list[bytes]:
         for number in range(count)
         for command in pattern.split(" / ")
     ]
+
+
+def test_import(track: Track) -> None:
+    track(importing)
 
 
 def test_start(track: Track) -> None:
@@ -78,6 +83,14 @@ def test_pipelined(track: Track, pattern: str) -> None:
 @pytest.mark.parametrize("pattern", [SET, GET], ids=["SET", "GET"])
 def test_three_nodes(track: Track, pattern: str) -> None:
     track(partial(serving, Load(commands(pattern), commands(SET), nodes=3)))
+
+
+def test_forwarded_write(track: Track) -> None:
+    track(partial(forwarding, "key:", Load(commands(SET))))
+
+
+def test_info(track: Track) -> None:
+    track(partial(serving, Load(commands("info", 1), commands(SET), connections=6)))
 
 
 @pytest.mark.parametrize(("method", "body"), [("GET", ""), ("PUT", VALUE)], ids=["GET", "PUT"])
@@ -115,3 +128,16 @@ def test_search(track: Track) -> None:
         return reply == [KEYS]
 
     track(partial(serving, Load(requests, setup, connections=6, is_ready=is_indexed)))
+
+
+# Last, because it leaves the shared nodes with much data.
+@pytest.mark.parametrize("pattern", ["zrank ranked m{0}", "zrevrange ranked {0} {0}"], ids=["ZRANK", "ZREVRANGE"])
+def test_rank(track: Track, pattern: str) -> None:
+    setup = []
+    for first in range(0, RANKED_MEMBERS, 1000):
+        pairs = (word for number in range(first, first + 1000) for word in (number, f"m{number}"))
+        setup.append(hiredis.pack_command(("zadd", "ranked", *pairs)))
+    ranks = random.Random(1).sample(range(RANKED_MEMBERS), KEYS)
+    requests = [hiredis.pack_command(tuple(pattern.format(rank).split())) for rank in ranks]
+    # The first query builds the rank index, and a node has background work for a moment after so many writes.
+    track(partial(serving, Load(requests, [*setup, requests[0]], settle_seconds=2)))

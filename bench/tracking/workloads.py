@@ -6,7 +6,7 @@ import itertools
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from bench.harness.processes import cpu_seconds
 from bench.tracking.clients import HttpConnection, RedisConnection, exchange
 from bench.tracking.comparison import Round
-from tests.cluster.processes import Node, Region
+from tests.cluster.processes import HOST, Node, Region
 from tests.support import eventually
 
 # The disk's latency is not a property of the build.
@@ -45,7 +45,8 @@ Workload = Callable[[Build], AbstractContextManager[Round]]
 class Load:
     """`requests` are sent in a cycle. In a round, each of the `connections` sends a pipeline of `depth`.
 
-    The Redis commands of `setup` run first, and then `is_ready` is polled with their connection.
+    The Redis commands of `setup` run first, and then `is_ready` is polled with their connection. The rounds
+    begin `settle_seconds` later.
     """
 
     requests: Sequence[bytes]
@@ -55,26 +56,35 @@ class Load:
     http: bool = False
     nodes: int = 1
     is_ready: Callable[[RedisConnection], bool] = bool
+    settle_seconds: float = 0.0
 
 
 @contextmanager
 def running_nodes(count: int, python: str) -> Iterator[list[Node]]:
     """A single node or one region with empty stores, ready for requests."""
-    with TemporaryDirectory() as folder, ExitStack() as stack:
+    with TemporaryDirectory() as folder:
         region = Region(Path(folder), count, *OPTIONS) if count > 1 else None
-        nodes = region.nodes if region else [Node(Path(folder), *OPTIONS)]
+        with supervised(region.nodes if region else [Node(Path(folder), *OPTIONS)], python) as nodes:
+            if region:
+                region.start().wait_leaders()
+            else:
+                nodes[0].start().wait_ready()
+            yield nodes
+
+
+@contextmanager
+def supervised(nodes: list[Node], python: str) -> Iterator[list[Node]]:
+    """Make the nodes run a build, add their logs to an error, and end them."""
+    with ExitStack() as stack:
         for node in nodes:
             node.python = python
             stack.callback(node.end)
-        if region:
-            region.start().wait_leaders()
-        else:
-            nodes[0].start().wait_ready()
         try:
             yield nodes
         except Exception as error:
             for node in nodes:
-                error.add_note(f"{python}, {node.name}:\n{node.background.output()[-2000:]}")
+                for log in node.folder.glob("*.log"):
+                    error.add_note(f"{python}, {node.name}:\n{log.read_text(errors='replace')[-2000:]}")
             raise
 
 
@@ -94,16 +104,43 @@ def cpu_meter(nodes: Sequence[Node]) -> Callable[[], float]:
 @contextmanager
 def serving(load: Load, build: Build) -> Iterator[Round]:
     """An operation is a request. Its cost is the CPU time of all nodes, over which the connections are spread."""
+    running = running_nodes(load.nodes, build.python) if load.nodes > 1 else nullcontext([build.shared_node])
+    with running as nodes, loading(load, nodes, nodes) as run_round:
+        yield run_round
+
+
+@contextmanager
+def forwarding(prefix: str, load: Load, build: Build) -> Iterator[Round]:
+    """An operation is a request for a key with `prefix`, whose home is another region. Both regions' nodes count."""
+    with TemporaryDirectory() as folder:
+        home = Region(Path(folder), 1, *OPTIONS, name="home")
+        away = Region(Path(folder), 1, *OPTIONS, name="away", beside=[home])
+        with supervised(home.nodes + away.nodes, build.python) as nodes:
+            for node in nodes:
+                node.launch()
+            for node in nodes:
+                node.wait_ready()
+            move = [build.python, "-Pm", "everwrite", "home", "move", prefix, home.name]
+            move.append(f"--node={HOST}:{home.nodes[0].http_port}")
+            # A move is refused until the regions are connected.
+            eventually(lambda: subprocess.run(move, check=False).returncode == 0, what="the prefix has a home")
+            with loading(load, away.nodes, nodes) as run_round:
+                yield run_round
+
+
+@contextmanager
+def loading(load: Load, nodes: list[Node], metered: list[Node]) -> Iterator[Round]:
+    """Send a load to `nodes`. A request costs the CPU time of the `metered` nodes."""
     with ExitStack() as stack:
-        nodes = stack.enter_context(running_nodes(load.nodes, build.python)) if load.nodes > 1 else [build.shared_node]
         with closing(RedisConnection(nodes[0].redis_port)) as admin:
             exchange([admin], load.setup, depth=100)
             eventually(lambda: load.is_ready(admin), what="the setup has taken effect")
+        time.sleep(load.settle_seconds)
         connections = []
         for node in nodes * (load.connections // len(nodes)):
             connection = HttpConnection(node.http_port) if load.http else RedisConnection(node.redis_port)
             connections.append(stack.enter_context(closing(connection)))
-        requests, count, spent = itertools.cycle(load.requests), len(connections) * load.depth, cpu_meter(nodes)
+        requests, count, spent = itertools.cycle(load.requests), len(connections) * load.depth, cpu_meter(metered)
 
         def run_round() -> float:
             exchange(connections, list(itertools.islice(requests, count)), load.depth)
@@ -132,6 +169,13 @@ def embedded(name: str, build: Build) -> Iterator[Round]:
             yield run_round
         finally:
             worker.kill()
+
+
+@contextmanager
+def importing(build: Build) -> Iterator[Round]:
+    """An operation is `import everwrite` in a new interpreter, without the interpreter's own start."""
+    code = "import time; began = time.process_time(); import everwrite; print(time.process_time() - began)"
+    yield lambda: float(subprocess.check_output([build.python, "-P", "-c", code]))
 
 
 @contextmanager
