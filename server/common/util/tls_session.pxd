@@ -14,6 +14,7 @@ cdef class TlsSession:
     cdef bint undecrypted               # input may wait for `read`
     cdef Py_ssize_t _fed                # bytes of the last `feed`
     cdef object _tls, _incoming, _outgoing
+    cdef object _read, _write, _put_input, _take_output
 
     cdef feed(self, data)
     cdef handshake(self)

@@ -18,6 +18,9 @@ cdef class TlsSession:
     def __init__(self, context, *, bint server_side):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        # `SSLObject` only wraps these methods, in Python frames that add a tenth to the cost of a short message.
+        self._read, self._write = self._tls._sslobj.read, self._tls._sslobj.write
+        self._put_input, self._take_output = self._incoming.write, self._outgoing.read
 
     def getpeercert(self):
         """The peer's verified certificate; see `ssl.SSLObject.getpeercert`."""
@@ -26,7 +29,7 @@ cdef class TlsSession:
     cdef feed(self, data):
         """Take ciphertext from the socket. Empty `data` is the end of the stream."""
         if data:
-            self.undecrypted, self._fed = True, self._incoming.write(data)
+            self.undecrypted, self._fed = True, self._put_input(data)
         else:
             self.ended = True
             self._incoming.write_eof()
@@ -50,7 +53,7 @@ cdef class TlsSession:
         # A read without input would cost an exception.
         while self.undecrypted and size:
             try:
-                piece = self._tls.read(asked)
+                piece = self._read(asked)
             except ssl.SSLWantReadError:
                 self.undecrypted = False
                 break
@@ -78,7 +81,7 @@ cdef class TlsSession:
 
     cpdef write(self, data):
         """Encrypt `data` for `output`. Raises `ssl.SSLError` after TLS has failed."""
-        self._tls.write(data)
+        self._write(data)
 
     def encrypt(self, data):
         """`write`, then `output`."""
@@ -87,7 +90,7 @@ cdef class TlsSession:
 
     cpdef bytes output(self):
         """Take the ciphertext that waits to be sent: records, handshake messages and alerts."""
-        return self._outgoing.read()
+        return self._take_output()
 
     cdef Py_ssize_t output_bytes(self) except -1:
         return self._outgoing.pending
