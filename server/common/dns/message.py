@@ -1,6 +1,7 @@
 """Messages between a name server and those who ask it, as far as a server for one zone needs them.
 
-RFC 1035; RFC 6891 for EDNS, RFC 7871 for the subnets that resolvers name.
+RFC 1035; RFC 6891 for EDNS, RFC 7871 for the subnets that resolvers name. dnslib is not used: it takes four
+times as long as a whole miss of the reply cache, and any client can cause misses.
 """
 
 from __future__ import annotations

@@ -189,7 +189,7 @@ def _check_url(url: str, name: str) -> None:
 
 
 def _external_client(url: str) -> httpx2.AsyncClient:
-    """A client that obeys `http_proxy`, `https_proxy` and `no_proxy`. Unlike in httpx2, `all_proxy` is ignored."""
+    """A client that obeys `http_proxy`, `https_proxy` and `no_proxy`. Errors of `trust_env` can quote a password."""
     _check_url(url, "the URL")
     target, tls = httpx2.URL(url), tls_context()
     proxy = urllib.request.getproxies().get(target.scheme)
