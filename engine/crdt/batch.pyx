@@ -14,20 +14,12 @@ cimport cython
 import threading
 from collections import namedtuple
 
-from everwrite.crdt.change cimport (
-    PART_CLEAR, PART_EDIT, PART_ELEMENT, PART_ELEMENT_STATE, PART_EXPIRY, PART_HEAD, PART_LIFETIMES, PART_REPLACEMENT,
-    Change, Part, change_parse, part_next,
-)
 from everwrite.crdt.key_filter cimport decode_filter
-from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.state cimport (
-    Element, Head, Row, element_decode, element_free, element_init, head_decode, head_free, head_init,
-)
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.checksum cimport crc32c
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, get_slice, load_u32, load_u64,
-    put_bytes, reader_left, reader_of, slice_equal, slice_of, store_u32,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, load_u32, put_bytes, reader_left,
+    reader_of, slice_equal, slice_of, store_u32,
 )
 from everwrite.util.compression cimport Zstd
 from everwrite.util.packing cimport (
@@ -61,7 +53,6 @@ __all__ = [
 ]
 
 VERSION = 3
-"""Of a state record, or a batch with a lifetime record. Others have the oldest version that can hold them."""
 CHANGES = <int>BATCH_CHANGES
 """Changes from the log, in log order: groups, each applied as a whole."""
 STATES = <int>BATCH_STATES
@@ -201,7 +192,7 @@ cdef bytes pack_batch(
             payload = buffer_slice(&codec.frame)
         if buffer_reserve(&head, (FIELDS + 4 * span_count) * PACKED_BYTES_MAX + RAW_HEADER_BYTES + 1) < 0:
             raise MemoryError("out of memory for a batch")
-        at = pack_unsigned(pack_unsigned(pack_array_header(head.data, FIELDS), _version_of(kind, body)), kind)
+        at = pack_unsigned(pack_unsigned(pack_array_header(head.data, FIELDS), _version), kind)
         at = pack_array_header(at, span_count)
         for i in range(span_count):
             at = pack_unsigned(pack_array_header(at, 3), bounds[i].origin)
@@ -230,104 +221,6 @@ cdef bytes _with_checksum(Slice head, Slice payload, Slice tail):
     memcpy(into + head.size + payload.size, tail.data, tail.size)
     store_u32(into + size, crc32c(0, into, size))
     return whole
-
-
-cdef int _version_of(int kind, Slice body) noexcept nogil:
-    """The oldest version that can hold a body, so that an old receiver is told to upgrade only when it must."""
-    cdef Reader r = reader_of(body)
-    cdef Reader group
-    cdef bint grouped = kind == BATCH_CHANGES or kind == BATCH_SELECTED
-    cdef int version = 1
-    if kind >= BATCH_RECORD:
-        return 3
-    if not grouped and kind != BATCH_STATES:
-        return version
-    while reader_left(&r) and not r.failed and version < <int>_version:
-        if not grouped:
-            version = max(version, _version_of_change(get_slice(&r)))
-            continue
-        group = reader_of(get_slice(&r))
-        while reader_left(&group) and not group.failed:
-            version = max(version, _version_of_change(get_slice(&group)))
-    return version
-
-
-cdef enum:
-    # How many kinds the readers of a version know.
-    KINDS_OF_VERSION_1 = 12
-    KINDS_OF_VERSION_2 = 16
-
-
-cdef int _version_of_change(Slice body) noexcept nogil:
-    cdef Change change
-    cdef Part part
-    if change_parse(body, &change) < 0:
-        return 1
-    cdef Reader r = reader_of(change.parts)
-    cdef int version = 2 if change.basis else 1
-    while part_next(&r, &part) == 1:
-        if part.tag == PART_LIFETIMES or _kinds_in(&part) >> KINDS_OF_VERSION_2:
-            return 3
-        if part.tag == PART_HEAD:
-            version = _version_of_head(part.value)
-        elif version == 1 and _part_needs_version_2(&part):
-            version = 2
-        if version > 1 and change.flags:
-            break   # only the head of a state can need more
-    return version
-
-
-cdef inline int _kinds_in(const Part* part) noexcept nogil:
-    if part.tag == PART_ELEMENT or part.tag == PART_ELEMENT_STATE:
-        return 1 << part.kind
-    return part.kind if part.tag == PART_CLEAR else 0
-
-
-cdef bint _part_needs_version_2(const Part* part) noexcept nogil:
-    cdef size_t i
-    if part.tag == PART_EDIT or part.tag == PART_REPLACEMENT or (part.tag == PART_EXPIRY and part.flags):
-        return True
-    if part.fraction or _kinds_in(part) >> KINDS_OF_VERSION_1:
-        return True
-    if part.tag == PART_ELEMENT_STATE and TRAITS[part.kind].decimal and _field_has_fraction(part.value):
-        return True
-    for i in range(part.floor_count):
-        if load_u64(part.floors + i * 24 + 8) == 0:
-            return True
-    return False
-
-
-cdef bint _rows_need_version_2(const Row* rows, size_t count) noexcept nogil:
-    cdef size_t i
-    for i in range(count):
-        if rows[i].fraction or rows[i].floor_fraction or rows[i].basis:
-            return True
-    return False
-
-
-cdef int _version_of_head(Slice stored) noexcept nogil:
-    cdef Head head
-    head_init(&head)
-    cdef bint newer = head_decode(&head, stored) >= 0 and (
-        _rows_need_version_2(head.rows, head.size)
-        or head.replacement.dot.timestamp != 0
-        or head.deleted.timestamp != 0
-        or head.rank != 0
-        or head.ttl_count != 0
-    )
-    cdef int last = head.collections[head.collection_count - 1].kind if head.collection_count else 0
-    newer |= last >= KINDS_OF_VERSION_1
-    cdef int version = 3 if head.has_lifetimes or last >= KINDS_OF_VERSION_2 else 1 + newer
-    head_free(&head)
-    return version
-
-
-cdef bint _field_has_fraction(Slice stored) noexcept nogil:
-    cdef Element element
-    element_init(&element)
-    cdef bint found = element_decode(&element, stored) >= 0 and _rows_need_version_2(element.rows, element.row_count)
-    element_free(&element)
-    return found
 
 
 cdef void _put_raw_header(uint8_t* header, uint32_t size) noexcept:

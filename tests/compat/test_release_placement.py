@@ -19,7 +19,7 @@ from tests.cluster.processes import Region, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.cluster.stopped import check_stopped
 from tests.compat.clusters import start_on
-from tests.compat.releases import FIRST_RELEASE, build_release
+from tests.compat.releases import FIRST_RELEASE, PREVIOUS_RELEASE, build_release
 from tests.support import eventually
 
 pytestmark = [pytest.mark.soak, pytest.mark.xdist_group("cluster")]
@@ -40,8 +40,8 @@ def release() -> str:
 
 
 @pytest.mark.parametrize("rule", [PlacementRule(), PlacementRule(8, [b"new"])], ids=lambda rule: rule.name)
-def test_embedded_stores_sync_with_the_release(release: str, tmp_path: Path, rule: PlacementRule) -> None:
-    command = [release, "-I", "-c", SERVANT, str(tmp_path / "old")]
+def test_embedded_stores_sync_with_the_previous_release(tmp_path: Path, rule: PlacementRule) -> None:
+    command = [str(build_release(PREVIOUS_RELEASE)), "-I", "-c", SERVANT, str(tmp_path / "old")]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process,
         everwrite.open(tmp_path / "new", "os") as db,

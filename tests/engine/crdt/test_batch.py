@@ -38,7 +38,7 @@ def test_the_envelope_is_what_msgpack_writes(span_count, size, compress):
     body = b"\xff" * (size // 2) + generator.randbytes(size - size // 2)
     data = encode_batch(CHANGES, spans, count, body, resync=resync, index=index, compress=compress)
     frame = msgpack.unpackb(data[:-4])[5]
-    assert data == sealed(msgpack.packb([1, CHANGES, spans, count, size, frame, resync, index]))
+    assert data == sealed(msgpack.packb([3, CHANGES, spans, count, size, frame, resync, index]))
     assert zstandard.decompress(frame) == body
     batch = decode_batch(data)
     assert (batch.kind, batch.count, batch.resync, batch.index, batch.body) == (CHANGES, count, resync, index, body)

@@ -99,7 +99,7 @@ def test_another_region_gets_only_the_markers():
     record(gateway, remote.resync_batches({}))
     stream = gateway.open_stream({}, [GATEWAY])
     while (batch := stream.next_batch()) is not None:
-        assert batch[1] == 1, "the format version that every release reads"
+        assert decode_batch(batch).kind not in (RECORD, CLAIM_RECORD)
         assert third.apply_batch(batch) is None
     assert (len(third), third.applied) == (0, {gateway.origin: gateway.last_timestamp})
 

@@ -176,9 +176,8 @@ def test_a_head_that_still_lists_collected_states_is_stored_as_newer(tmp_path):
     collect_garbage(a, b)
     with everwrite.open(tmp_path, "os", background=False, now_ms=b.wall_ms()) as db:
         join_state(b, db, KEY)
-        version = next(iter(db.resync_batches({})))[1]
     path = tmp_path / "tables" / "manifest"
-    assert (version, manifest.decode(path.read_bytes(), str(path)).version) == (3, manifest.VERSION_LIFETIMES)
+    assert manifest.decode(path.read_bytes(), str(path)).version == manifest.VERSION_LIFETIMES
 
 
 def test_a_read_waits_for_the_log_instead_of_fetching_a_large_state():

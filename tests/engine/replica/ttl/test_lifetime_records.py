@@ -344,7 +344,7 @@ def test_a_record_does_not_grow_with_the_lifetimes():
 
 
 @pytest.mark.parametrize("finalized", [False, True])
-def test_only_records_raise_the_format_versions(tmp_path, finalized):
+def test_only_records_raise_the_manifest_version(tmp_path, finalized):
     with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
         send_changes(sharing(1, keys=[b"other"])[0], db)
         db.enable_lifetime_records(finalized)
@@ -355,20 +355,19 @@ def test_only_records_raise_the_format_versions(tmp_path, finalized):
         db.expire(KEY, 10)
         del db[KEY]
         db.compact_all(keep_log=True)
-        # A batch begins with the header of an array, and its version.
-        assert {batch[1] for batch in (*db.changes({}), next(iter(db.resync_batches({}))))} == {3 if finalized else 1}
     path = tmp_path / "tables" / "manifest"
     assert manifest.decode(path.read_bytes(), str(path)).version == (4 if finalized else 3)
 
 
 @pytest.mark.parametrize("deliver", [send_changes, resync])
-def test_a_store_that_only_copies_concurrent_ttls_starts_no_record(deliver):
+def test_a_store_that_only_copies_concurrent_ttls_starts_no_record(tmp_path, deliver):
     a, b = sharing(2)
-    copy = open_store(9, now_ms=NOW_MS)
-    for db in (a, b):
-        db.expire(KEY, 100 * db.store_id)
-        deliver(db, copy)
-    assert next(iter(copy.resync_batches({})))[1] == 1  # the version of the batch
+    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as copy:
+        for db in (a, b):
+            db.expire(KEY, 100 * db.store_id)
+            deliver(db, copy)
+    path = tmp_path / "tables" / "manifest"
+    assert manifest.decode(path.read_bytes(), str(path)).version < manifest.VERSION_LIFETIMES
 
 
 def test_a_store_that_has_only_received_a_record_is_closed_as_newer(tmp_path):

@@ -384,20 +384,6 @@ def test_a_stream_survives_a_restart_a_backup_and_a_resync(tmp_path: Path) -> No
             assert deliver(new) == [b"three"]
 
 
-def test_only_batches_with_a_stream_have_the_newer_version(regions: Regions) -> None:
-    """Release 0.1.0 answers version 2 with "upgrade it", and applies nothing."""
-    us, eu, _ = regions
-    us[b"plain"] = b"value"
-    us.set(b"set").add(b"member")
-    assert {batch[1] for batch in us.changes({})} == {1}
-    for change in (lambda: add(us), lambda: us.__delitem__(KEY)):
-        since = us.applied
-        change()
-        assert [batch[1] for batch in us.changes(since)] == [2]
-    exchange(us, eu)
-    assert eu.digest() == us.digest()
-
-
 def test_a_capped_stream_and_its_group_do_not_slow_down_with_churn(db: Database) -> None:
     def visits(cycles: int) -> int:
         before = db.stats()["dead_entries_visited"]
