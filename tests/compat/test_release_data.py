@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import unicodedata
 import zipfile
 from collections import Counter
 from dataclasses import replace
@@ -25,7 +26,7 @@ from everwrite.storage import manifest
 from tests.cluster.processes import HOST, Node, client, http_get, running_node
 from tests.cluster.processes import everwrite as run_cli
 from tests.compat.releases import RELEASES
-from tests.golden import ownership, residency
+from tests.golden import ownership, residency, witnessed
 from tests.golden.make import FOLDER, NOW_MS, show
 from tests.golden.make_release import (
     REPLICAS,
@@ -34,6 +35,7 @@ from tests.golden.make_release import (
     golden_region,
     key_count,
     placement_of,
+    read_files,
     read_keys,
     ring_summary,
 )
@@ -369,6 +371,47 @@ def test_a_live_export_resumes(expected: dict[str, Any], tmp_path: Path) -> None
     ):
         # A new copy would overwrite `exported`.
         target.mset({EXPORT_CHECKPOINT: expected["upgraded"]["checkpoint"], "exported": "kept", "changed": 2})
+        target.config_resetstat()  # as after a restart: the export refuses a target with writes of another client
         addresses = f"--node={HOST}:{node.wait_ready().http_port}", f"--to=redis://{HOST}:{server.port}"
         run_cli("export", *addresses, "--no-verify", cwd=tmp_path)
         assert target.mget(EXPORT_CHECKPOINT, "exported", "changed") == [None, b"kept", b"3"]
+
+
+@pytest.mark.slow
+@since("0.6")
+def test_records_filters_and_history_open_whole(expected: dict[str, Any], tmp_path: Path) -> None:
+    folder = tmp_path / "witnessed"
+    stored = manifest.decode((folder / "a-0/data/tables/manifest").read_bytes(), "manifest")
+    assert stored.version >= manifest.VERSION_LIFETIMES
+    assert files_with(folder / "b-0/data/wal", witnessed.STATE_RECORD_MARKER)
+    found = witnessed.stored_contents(folder, expected["written_at_ms"])
+    assert found == expected["witnessed"]["nodes"]
+    for node in found.values():
+        recorded = {name for name, (events, samples, _) in node["history"].items() if events and samples}
+        assert recorded == {"a/a-0", "b/b-0", "b/b-1"}
+
+
+@pytest.mark.soak
+@since("0.6")
+@pytest.mark.xdist_group("cluster")
+def test_a_cluster_with_a_witness_serves_all_and_fails_over(expected: dict[str, Any], tmp_path: Path) -> None:
+    then = expected["witnessed"]
+    with witnessed.witnessed_regions(tmp_path) as (regions, witness):
+        for node in (node for region in regions for node in region.nodes):
+            keep_identity((tmp_path / "witnessed" / node.name / "data").rename(node.folder / "data"))
+        (tmp_path / "witnessed" / witness.name / "data").rename(witness.folder / "data")
+        checkpoints = read_files(tmp_path, "?-?/data/indexes/*")
+        witness.launch()
+        home, successor, _ = nodes = witnessed.start(regions)
+        for node in nodes:
+            await_transcript(node, then["transcript"])
+            for now, before in zip(witnessed.transfers(node), then["transfers"], strict=True):
+                assert before.items() <= now.items()
+            assert "event=checkpoint" not in node.background.output()
+        if unicodedata.unidata_version == then["unicode"]:  # another one rebuilds the indexes
+            assert read_files(tmp_path, "?-?/data/indexes/*") == checkpoints != {}
+        eventually(lambda: witnessed.witness_votes(home), seconds=60)
+        assert witnessed.document(home, "/v1/config")["version"] == then["config_version"]
+        eventually(lambda: "failover" not in witnessed.document(home, "/v1/cluster")["failing_checks"], seconds=60)
+        home.end()
+        eventually(lambda: send(successor, "SET homed:key moved GET") == ["kept"], seconds=90)

@@ -29,6 +29,11 @@ From 0.5 on, the region has JSON runs, index definitions and Redis's HyperLogLog
 
     upgraded/data/      a node that was finalized from 0.4, with split tables and both hashes, after a live export
 
+From 0.6 on, there is also:
+
+    witnessed/NODE/data/  two regions and a witness, with Bloom filters, lifetime and state records, the record of an
+                          import, an alias, search checkpoints and history
+
 The ring files hold the loopback addresses of the generating run. Configured peer addresses take precedence, so the
 nodes start on any ports. Certificates are not stored: each test run issues its own.
 """
@@ -69,6 +74,7 @@ from tests.golden.transcripts import (
     write_types,
 )
 from tests.golden.upgraded import ITEMS, make_upgraded
+from tests.golden.witnessed import make_witnessed, stored_contents
 from tests.support import eventually
 
 NODES = 4
@@ -82,6 +88,7 @@ ARCHIVED = (
     "ownership/*/data/**/*",
     "residency/*/data/**/*",
     "upgraded/data/**/*",
+    "witnessed/*/data/**/*",
     "encrypted/**/*",
     "backup/**/*",
     "batches/*",
@@ -288,11 +295,13 @@ def main() -> None:
         expected["ownership"] = make_ownership(folder / "ownership")
         expected["residency"] = make_residency(folder)
         expected["upgraded"] = make_upgraded(folder / "upgraded")
+        expected["witnessed"] = make_witnessed(folder / "witnessed")
         expected |= make_region(folder)
         expected["bundles"] = tool_state.make_cluster_directory(folder)
         expected["written_at_ms"] = time.time_ns() // 1_000_000
         # Read the files first: opening a store modifies them.
         files = read_files(folder, *ARCHIVED)
+        expected["witnessed"]["nodes"] = stored_contents(folder / "witnessed", expected["written_at_ms"])
         stores = sorted(folder.glob("region/*/data"))
         for path in stores:
             with everwrite.open(path) as db:
