@@ -219,10 +219,6 @@ class Contents:
         """The sums of scanned ranges."""
         return sums_of(self._items, prefixes, bits)
 
-    def within(self, prefix: np.uint64, bits: int) -> slice:
-        """Where the scanned keys of a node stand."""
-        return self._slices(np.array([prefix], np.uint64), bits)[0]
-
     def _slices(self, prefixes: Numbers, bits: int) -> list[slice]:
         starts, ends = _bounds(self._hashes, prefixes, bits)
         return list(map(slice, starts.tolist(), ends.tolist()))

@@ -4,7 +4,7 @@ from typing import Self, final
 from everwrite.replica.store import Store
 from everwrite.types.json.json_edits import JsonDocument
 
-__all__ = ["Documents", "read_text", "write_text"]
+__all__ = ["Documents", "read_text"]
 
 @final
 class Documents:
@@ -16,4 +16,3 @@ class Documents:
     def open(self, key: bytes) -> JsonDocument: ...
 
 def read_text(store: Store, key: bytes) -> bytes | None: ...
-def write_text(store: Store, key: bytes, text: bytes) -> None: ...

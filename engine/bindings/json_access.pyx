@@ -10,10 +10,10 @@ from everwrite.types.json.json_view cimport JSON_STEPS_PER_VALUE
 from everwrite.replica.store cimport Store
 from everwrite.util.status cimport Status
 
-from everwrite.types.json.json_text import dump_json, parse_json
+from everwrite.types.json.json_text import dump_json
 from everwrite.errors import LocalProtocolError
 
-__all__ = ["Documents", "read_text", "write_text"]
+__all__ = ["Documents", "read_text"]
 
 # Budgets, so that no path can stall the store for long. The last two are shared by the documents of one context.
 cdef enum:
@@ -102,10 +102,3 @@ def read_text(Store store not None, bytes key not None):
         document = documents.open(key)
         root = document.root
         return None if root is None else dump_json(document.value(root))
-
-
-def write_text(Store store not None, bytes key not None, bytes text not None):
-    """Write a key's whole document, and keep its TTL. Raises `JsonError`, `TooLargeError` and `WrongTypeError`."""
-    value = parse_json(text)
-    with Documents(store, writable=True) as documents:
-        documents.open(key).set(None, value)

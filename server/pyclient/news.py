@@ -73,7 +73,7 @@ class News:
 
 
 def read_news(reply: Any) -> News | None:
-    """Read a reply to INFO; None: it tells nothing of nodes, as that of an older server.
+    """Read a reply to INFO; None: it tells nothing of nodes.
 
     >>> from everwrite.client.news import read_news
     >>> read_news(b"region:eu\\r\\nnode0:region=eu,node=eu-0,address=db1:7379,state=healthy\\r\\n").nodes[0].address

@@ -198,10 +198,6 @@ class Node:
         reasons = {"starting": ["the node is starting"], "draining": ["the node is draining: it is shutting down"]}
         return reasons.get(self.state) or self.failover.readiness.reasons()
 
-    def notify_write(self) -> None:
-        """Tell replication that the store has local changes that are committed."""
-        self.messaging.transport.local_write()
-
     def status(self) -> dict[str, Any]:
         """What /v1/status shows."""
         return {

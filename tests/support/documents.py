@@ -15,6 +15,11 @@ KEY = b"doc"
 WITHOUT_RUNS = {"table_bytes": 0}
 
 
+def write_text(db: Database, key: bytes, text: bytes) -> None:
+    """Write a key's whole document, and keep its TTL."""
+    db.json(key).set("$", parse_json(text))
+
+
 def run(db: Database, operation: Callable[..., Any], path: str, *arguments: Any, key: bytes = KEY, **named: Any) -> Any:
     """Run one of `everwrite.documents.operations`, and return its result."""
     with Documents(db, writable=True) as documents:

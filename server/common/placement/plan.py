@@ -87,14 +87,6 @@ class RingPlan:
         """How many partitions each node loses."""
         return Counter(name for move in self.moves for name in move.losses)
 
-    def received(self, sizes: Mapping[int, int]) -> Counter[str]:
-        """How many bytes each node is sent, `sizes` being the bytes of each partition."""
-        bytes_: Counter[str] = Counter()
-        for move in self.moves:
-            for name in move.gains:
-                bytes_[name] += sizes.get(move.partition, 0)
-        return bytes_
-
 
 def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
     """The nodes that shall be left once `change` is made to a ring, or to where it is going already.

@@ -330,10 +330,6 @@ class Council:
         step = _Step(self.document, self._roll)
         return step.settled_by([name for name in step.voters() if region_of(name) in regions and name not in without])
 
-    def next_time(self) -> float | None:
-        """When to call `tick`."""
-        return self._register.next_time()
-
     def tick(self, now: float) -> None:
         """Try again what got no answer."""
         self._register.tick(now)

@@ -11,7 +11,7 @@ from everwrite.server.common.placement import ring
 from everwrite.server.common.placement.driver import MOVES_AT_ONCE
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.witness_settings import NO_WITNESS, WITNESS_ALLOWED
-from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN, split_address
+from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN
 from everwrite.util.resources import memory_capacity
 
 __all__ = ["Bucket", "Certs", "Dns", "Etcd", "Kafka", "NodeConfig", "Peer", "Tls", "cluster_port"]
@@ -63,16 +63,6 @@ class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     weight: Weight = 1.0
     rack: Rack = ""
     roles: Roles = ("data",)
-
-    @property
-    def host(self) -> str:
-        """The host part of `address`, without brackets."""
-        return split_address(self.address)[0]
-
-    @property
-    def port(self) -> int:
-        """The port of `address`."""
-        return split_address(self.address)[1]
 
 
 class Bucket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

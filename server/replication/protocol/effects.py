@@ -151,11 +151,6 @@ class RegionChanged(msgspec.Struct, frozen=True):
     recovering: bool = False
 
     @property
-    def replicas(self) -> int:
-        """How many members there are."""
-        return len(self.members)
-
-    @property
     def living(self) -> int:
         """How many of them are alive."""
         return sum(self.alive)

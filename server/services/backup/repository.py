@@ -316,12 +316,8 @@ class Repository:
         """Store a run of frames, and return its stored size. `complete_ms`: as of `where.end`; 0 if unknown."""
         return self.write(where.name, _COMPLETE.pack(complete_ms) + zstandard.compress(frames, 1))
 
-    def read_log(self, where: LogRange) -> tuple[bytes, int]:
-        """The inverse of `write_log`."""
-        return self.decode_log(where, self.fetch(where.name))
-
     def decode_log(self, where: LogRange, stored: bytes) -> tuple[bytes, int]:
-        """As `read_log`, given the result of `fetch`."""
+        """The inverse of `write_log`, given the result of `fetch`."""
         payload = self._payload(where.name, stored)
         try:
             return zstandard.decompress(payload[_COMPLETE.size :]), _COMPLETE.unpack_from(payload)[0]

@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 import everwrite
-from everwrite.bindings.json_access import Documents, write_text
+from everwrite.bindings.json_access import Documents
 from everwrite.errors import ConfigError
 from everwrite.storage import manifest
 from everwrite.tools.doctor import salvage
-from tests.support.documents import shown
+from tests.support.documents import shown, write_text
 from tests.support.kinds import SAMPLES
 from tests.support.stores import collect_garbage, exchange, join_state, open_store
 

@@ -207,7 +207,7 @@ def test_a_write_by_http_is_replicated(tmp_path: Path, certificates: Path) -> No
         async with serving(*pair(tmp_path, certificates)) as [us, eu]:
             await connected(us, eu)
             us.store[b"key"] = b"value"
-            us.notify_write()
+            us.messaging.transport.local_write()
             await eventually_async(lambda: eu.store.get(b"key") == b"value")
 
     run(main)
@@ -412,7 +412,7 @@ def test_a_node_keeps_its_clients_while_its_whole_table_is_unreadable(tmp_path, 
                 await execute(source, "APPEND", "key", "s")
                 for _ in range(sized(3, 24)):  # writes keep the polls running
                     node.store.system_set(b"flushed", b"again")
-                    node.notify_write()
+                    node.messaging.transport.local_write()
                     await trio.sleep(0.5)
                 assert "db0" in await trio.to_thread.run_sync(connection.info)
                 assert node.web.monitor.vitals().damage

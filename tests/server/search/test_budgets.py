@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from everwrite.bindings import access
-from everwrite.bindings.json_access import write_text
 from everwrite.server.commands.handlers.index_catalog import index_records
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing import source, vectors
@@ -14,6 +13,7 @@ from everwrite.server.search.querying.execution import Execution
 from everwrite.server.search.querying.plans import plan_of
 from everwrite.server.search.steps import Allowance
 from tests.server.search.test_indexing import fill
+from tests.support.documents import write_text
 from tests.support.search import Searcher, encoded, finish, keys_in
 
 

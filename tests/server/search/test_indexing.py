@@ -5,12 +5,12 @@ import itertools
 import pytest
 
 from everwrite.bindings import access
-from everwrite.bindings.json_access import write_text
 from everwrite.crdt.database_keys import database_prefix, instance_id
 from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CorruptionError
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing import index, indexer, indexes, source
+from tests.support.documents import write_text
 from tests.support.search import Searcher, finish
 
 

@@ -5,13 +5,14 @@ import json
 import pytest
 
 from everwrite.bindings import access
-from everwrite.bindings.json_access import Documents, write_text
+from everwrite.bindings.json_access import Documents
 from everwrite.documents.paths import compile_path
 from everwrite.documents.resumable_view import ResumableView
 from everwrite.documents.walks import values_at
 from everwrite.server.search.indexing import source
 from everwrite.server.search.indexing.index import TOO_LARGE
 from everwrite.server.search.steps import Allowance
+from tests.support.documents import write_text
 from tests.support.search import finish
 
 NESTED = {"a": {"a": [1, {"a": 2}, None]}, "b": [{"a": 3}, [4, {"a": {"a": 5}}], 6, []], "c": 7, "": {}}

@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from everwrite.bindings import access
-from everwrite.bindings.json_access import write_text
 from everwrite.server.search.indexing.checkpoints import Checkpoints
+from tests.support.documents import write_text
 from tests.support.sampling import seeds, sized
 from tests.support.search import Searcher, keys_in, save_checkpoint
 from tests.support.stores import exchange, open_store

@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from everwrite.bindings import access
-from everwrite.bindings.json_access import write_text
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.errors import TooLargeError
 from everwrite.server.commands.auth.rules import User, apply_rules
@@ -16,6 +15,7 @@ from everwrite.server.search.aggregation import expressions
 from everwrite.server.search.serving.scheduler import TIMED_OUT, Scheduler
 from everwrite.server.search.steps import WAIT, Allowance
 from tests.support.compiled import patch_compiled
+from tests.support.documents import write_text
 from tests.support.search import Searcher, finish, keys_in
 
 

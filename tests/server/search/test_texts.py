@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from everwrite.bindings import access
-from everwrite.bindings.json_access import write_text
+from tests.support.documents import write_text
 
 
 @pytest.mark.parametrize("in_order", [False, True])

@@ -433,7 +433,6 @@ class FakeNode:
         self.state = "ready"
         self.reasons: list[str] = []
         self.peers = [fake_peer()]
-        self.written = 0
         self.traffic: dict[str, Any] = {"items": [], "missing": []}
 
     def _rules_state(self) -> ClusterState:
@@ -455,9 +454,6 @@ class FakeNode:
 
     def ready_reasons(self) -> list[str]:
         return self.reasons
-
-    def notify_write(self) -> None:
-        self.written += 1
 
     def origin_names(self) -> Mapping[int, tuple[str, str]]:
         return {0xABCDEF0123450001: ("us-east", "us-east-0")}

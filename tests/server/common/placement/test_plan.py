@@ -368,8 +368,6 @@ def test_a_plan_says_what_moves() -> None:
     assert found.replicas == 16
     assert found.gained() == {"d": 16}
     assert found.lost() == {"c": 16}
-    assert found.received(dict.fromkeys(range(16), 10)) == {"d": 160}
-    assert found.received({3: 5}) == {"d": 5}
     assert plan(ring, ring.nodes.values()) == RingPlan(())
 
 

@@ -67,7 +67,6 @@ def test_peers_from_file_and_from_text(file: Path) -> None:
     )
     peers = Peer("apac", "127.0.0.1:7603"), Peer("eu-west", "[::1]:7503", "eu-west-1")
     assert load(file, flags=certs).config.peers == peers
-    assert (peers[1].host, peers[1].port) == ("::1", 7503)
     text = "apac=127.0.0.1:7603, eu-west/eu-west-1=[::1]:7503"
     assert load(flags=certs, environment={"EVERWRITE_PEERS": text}).config.peers == peers
 

@@ -20,7 +20,7 @@ SETTINGS = ReplicationSettings()
 
 def shown(node: Node) -> tuple[int, int, bool]:
     last = node.region[-1]
-    return last.replicas, last.living, last.recovering
+    return len(last.members), last.living, last.recovering
 
 
 def test_a_quorum_is_a_majority() -> None:

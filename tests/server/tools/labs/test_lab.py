@@ -21,6 +21,7 @@ import trio
 from everwrite.errors import ConfigError, LabError, LockedError, PortInUseError
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.settings.config import load
+from everwrite.server.common.util.addresses import split_address
 from everwrite.server.tools.labs import lab as lab_module
 from everwrite.server.tools.labs.control import (
     Answer,
@@ -171,7 +172,7 @@ def test_nodes_get_the_ports_of_the_formula_and_reach_each_other_through_links(
             assert ports == tuple(base + 100 * i + k for k in (1, 2, 3))
             assert config.data == folder / "data"
             assert {peer.region for peer in config.peers} == set(REGIONS) - {region}
-            link_ports += [peer.port for peer in config.peers]
+            link_ports += [split_address(peer.address)[1] for peer in config.peers]
         assert len(set(link_ports)) == 6
         assert not peer_ports & set(link_ports)
 
@@ -441,7 +442,7 @@ def test_several_nodes_a_region_reach_each_other_directly_and_other_regions_thro
         base = places["us-east-0"].redis_port - 1
         config = load(lab.folder / "eu-west-2" / "node.toml").config
         assert (config.redis_port, config.http_port, config.peer_port) == (base + 121, base + 122, base + 123)
-        ports = {peer.node: peer.port for peer in config.peers}
+        ports = {peer.node: split_address(peer.address)[1] for peer in config.peers}
         assert set(ports) == set(places) - {"eu-west-2"}
         assert {node for node, port in ports.items() if port == places[node].peer_port} == {"eu-west-0", "eu-west-1"}
         await lab.call("cut", "us-east", "eu-west")
