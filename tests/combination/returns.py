@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from everwrite.server.common.placement.topology import Place, gateway_of
+from everwrite.server.common.placement.link_graph import Place, gateway_of
 from tests.cluster.processes import http_get
 from tests.combination.checks import no_tracebacks
 from tests.combination.cluster import Cluster

@@ -127,11 +127,11 @@ def test_a_node_that_has_missed_a_failover_does_not_lead_with_its_late_write(dec
         cluster.network.heal(preferred, node)
     preferred.start()
     if not declines:
-        preferred.replicator.leases.conditions.clear()
+        preferred.replicator.fitness.checks.clear()
     cluster.wait(10)
     for node in (follower, preferred):
         assert cluster.ask(node, b"LRANGE", KEYS[0], b"0", b"-1") == [b"first"] + [b"late"] * (not declines)
-    assert all(each() for each in preferred.replicator.leases.conditions)
+    assert not any(check() for check in preferred.replicator.fitness.checks)
 
 
 @pytest.mark.soak

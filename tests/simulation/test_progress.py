@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from everwrite.server.common.placement.topology import Place, gateway_of
+from everwrite.server.common.placement.link_graph import Place, gateway_of
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, Release
 from everwrite.server.control.region_health.health_signals import LocalEvidence
 from everwrite.server.replication.leadership import machine

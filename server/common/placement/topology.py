@@ -1,9 +1,8 @@
 """Who follows whom, and which origins a link carries. Pure: no I/O, no clock.
 
 Where every node holds everything, an origin has to cross to another region once: there one node, the gateway, follows
-it and relays it to its neighbours. Which one is settled without a word between nodes, by rendezvous hashing
-(Thaler and Ravishankar, *Using name-based mappings to increase hit rates*, IEEE/ACM Trans. Netw. 6(1), 1998) over
-the nodes of the region that are alive: when one goes, only what it followed moves.
+it and relays it to its neighbours. Each node derives the gateways from the lost links and the live nodes of its region
+(link_graph.py).
 
 Nodes may see different neighbours alive for a while. Two gateways of one origin are then one too many, which costs
 traffic: what arrives twice is ignored. None at all, or a relay that has nothing to relay, is what `Stalls` finds:
@@ -18,21 +17,13 @@ receives, not what it has: see relays.py.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Mapping, Set
-from functools import lru_cache
 from typing import NamedTuple
 
+from everwrite.server.common.placement.link_graph import LinkGraph, Place
 from everwrite.server.common.placement.region_paths import Paths
 
-__all__ = ["Place", "Selection", "Stalls", "TopologyView", "gateway_of"]
-
-
-class Place(NamedTuple):
-    """Where a node is in the cluster."""
-
-    region: str
-    node: str
+__all__ = ["Selection", "Stalls", "TopologyView"]
 
 
 class Selection(NamedTuple):
@@ -42,18 +33,6 @@ class Selection(NamedTuple):
     store_ids: frozenset[int]
     partitions: bytes = b""
     relayed: bytes = b""
-
-
-# Of the same few nodes whenever a link is arranged.
-@lru_cache(maxsize=4096)
-def gateway_of(followed: Place, alive: frozenset[str]) -> str:
-    """The one of the nodes `alive` of a region that follows a node of another region, or speaks for one of its own."""
-
-    return max(alive, key=lambda node: (_weight(node, followed), node))
-
-
-def _weight(node: str, followed: Place) -> bytes:
-    return hashlib.blake2b(f"{node}\0{followed.region}\0{followed.node}".encode(), digest_size=8).digest()
 
 
 class TopologyView(NamedTuple):
@@ -70,19 +49,22 @@ class TopologyView(NamedTuple):
     whole: bool = True
     paths: Paths = Paths()
     brought: frozenset[int] = frozenset()
+    graph: LinkGraph = LinkGraph()
 
     def follows(self, peer: Place) -> bool:
         """Whether this node receives the peer's log from the peer itself."""
-        return peer.region == self.own.region or not self.whole or self._stands_for(peer)
+        return peer.region == self.own.region or not self.whole or self._gateway(peer) == self.own.node
 
     def carried(self, peer: Place, peer_store: int, stores: Iterable[int]) -> frozenset[int]:
         """Those of `stores`, the ids of all stores that this one knows, whose updates the link to the peer carries.
 
         Always the peer's own, which gives it back what it has lost, and this node's own, unless that goes by way of
-        another region. Across regions besides those of neighbours that are down, and those of other regions that go by
-        way of this one, each from the one node that speaks for them; within the region besides what this node follows
-        for its neighbours, what is left of neighbours that are down, which each may hold more of than the others, and
-        stores of which nobody has told whose they are. From a node that may not hold everything its own alone.
+        another region. From a node that may not hold everything, its own alone. Otherwise also:
+
+        - across regions, those of neighbours that are down or cut off from there, and those of other regions that go by
+          way of this one, each from one node;
+        - within the region, those that enter it at this node or at one that the peer has lost, those of nodes that are
+          down or cut off, of which any node may hold the most, and stores of unknown nodes.
         """
         own, near = self.own, peer.region == self.own.region
         carried = {self.own_store} if near or self.paths.passes(own.region, own.region, peer.region) else set()
@@ -99,11 +81,12 @@ class TopologyView(NamedTuple):
                 # Which node of a hub passes it on is settled there.
                 wanted = store in self.brought
             elif place.region != own.region:
-                wanted = self._stands_for(place)
-            elif place.node in self.alive:
-                wanted = place == own  # an earlier store of this very node
+                gateway = self._gateway(place)
+                wanted = self._relays(gateway, peer) or (near and (place, own.region) in self.graph.cut_off)
+            elif place.node in self.alive and (place, peer.region) not in self.graph.cut_off:
+                wanted = self._relays(place.node, peer)
             else:
-                wanted = near or self._stands_for(place)
+                wanted = near or self.graph.speaker(place, peer.region, self.alive) == own.node
             if wanted:
                 carried.add(store)
         return frozenset(carried)
@@ -112,9 +95,13 @@ class TopologyView(NamedTuple):
         """Whether a link may carry a stalled store beyond its share. A sharded node has only its own log in full."""
         return self.whole or store == self.own_store
 
-    def _stands_for(self, place: Place) -> bool:
-        """Whether it is this node that follows one of another region, or speaks for one of its own."""
-        return self.own.node in self.alive and gateway_of(place, self.alive) == self.own.node
+    def _gateway(self, followed: Place) -> str:
+        return self.graph.gateway(followed, self.own.region, self.alive)
+
+    def _relays(self, source: str, peer: Place) -> bool:
+        """Whether this node sends the peer a log that the region has from its node `source`."""
+        region, node = self.own
+        return source == node or (peer.region == region and self.graph.is_lost(Place(region, source), peer))
 
 
 class Stalls:

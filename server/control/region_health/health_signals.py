@@ -121,7 +121,8 @@ class LocalEvidence:
         """Whether nothing of a region comes here that isn't connected, not even by way of a neighbour."""
         ring = self._replicator.membership.ring
         peers = [peer for peer in self._replicator.peers if peer.region == region]
-        near = ring is not None and len(ring.data_nodes()) > 1 and any(peer.sender is not None for peer in peers)
+        linked = any(peer.sender is not None or str(peer) in self._replicator.monitor.detours for peer in peers)
+        near = ring is not None and len(ring.data_nodes()) > 1 and linked
         return not near and any(peer.dialling is not None or peer.redial_at is not None for peer in peers)
 
     def traffic(self) -> dict[tuple[str, str], float]:

@@ -177,8 +177,7 @@ class LocalRegions:
         # A region that rejoins under its name is neither failed nor drained.
         end_failure(self._store, region)
         # While the drain lasts, a takeover also fences the unreplicated writes of its stand-in.
-        reachable = self._replicator.forwards.reachable(self._replicator.membership.rings())
-        if reachable.get(self._drained().get(region, "")) != []:
+        if self._replicator.reachable().get(self._drained().get(region, "")) != []:
             self._drop_drain(region)
         self._transport.local_write()
         return None

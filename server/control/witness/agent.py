@@ -10,6 +10,7 @@ import msgspec
 import trio
 
 from everwrite.errors import PeerError
+from everwrite.server.common.placement.link_graph import Place
 from everwrite.server.common.settings.global_config import WITNESS_NODE
 from everwrite.server.common.settings.witness_settings import WitnessAddress, witness_in
 from everwrite.server.common.util.cadence import next_beat
@@ -40,7 +41,7 @@ _decode_reply: Final = msgspec.msgpack.Decoder(PollReply).decode
 
 
 class WitnessAgent:
-    """Keeps `link` current. `regions()` gives the other data regions."""
+    """Keeps `link` current. `regions()` gives the other data regions. `on_change()`: the link is up or down."""
 
     def __init__(
         self,
@@ -51,10 +52,11 @@ class WitnessAgent:
         homes: HomeTable,
         health: HealthAgent,
         regions: Callable[[], Collection[str]],
+        on_change: Callable[[], object],
     ) -> None:
         self._config, self._link, self._configuration, self._homes = config, link, configuration, homes
         self._membership = replicator.membership
-        self._health, self._regions = health, regions
+        self._health, self._regions, self._monitor, self._on_change = health, regions, replicator.monitor, on_change
         self._named: WitnessAddress | None = None
         self._used: WitnessAddress | None = None  # `_named`, unless there is an `_obstacle`
         self._changed = trio.CancelScope()
@@ -100,6 +102,7 @@ class WitnessAgent:
         if (used := None if self._obstacle() else self._named) != self._used:
             self._used, self._reply, self._error = used, None, CONNECTING
             link.region, link.store_id, link.is_up = used.region if used else "", None, False
+            self._monitor.note_witness(None)
             self._changed.cancel()
         self._health.health.set_witness(link.region)
 
@@ -117,6 +120,8 @@ class WitnessAgent:
         elif self._error and not error:
             logger.info("the witness %s is connected [event=witness_connected]", witness)
         self._error = error
+        self._monitor.note_witness((Place(witness.region, WITNESS_NODE), not error))
+        self._on_change()
 
     async def _poll(self) -> str:
         """Poll on a new connection. Returns why that has failed."""

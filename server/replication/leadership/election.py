@@ -1,17 +1,19 @@
 """The election policy: when a node stands as a candidate, withdraws, and hands leadership over.
 
-All nodes derive the same order of candidates for each replica set (`CandidateOrder`), and stand one after the other in
-that order, so that votes rarely split. This affects only liveness: safety rests on the grants.
+All nodes derive the same order of candidates for each replica set, by fitness and then by `CandidateOrder`. They stand
+one after the other in that order, so that votes rarely split. This affects only liveness: safety rests on the grants.
 """
 
 from __future__ import annotations
 
 import math
 import random
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.leadership.replica_sets import CandidateOrder, Members, ReplicaSets, majority
 
 __all__ = ["Election"]
@@ -22,15 +24,17 @@ HANDOVER_STAGGER: Final = 0.375  # the same after a handover, which a slow succe
 BACK_OFF: Final = (0.125, 0.375)  # how long a contested candidate persists, and then pauses
 PATIENCE: Final = 2.0  # how long an uncontested candidate persists, and a leader whose lease has lapsed
 STABLE: Final = 4.0  # how long the preferred node must be healthy before it gets leadership back
+PROVEN: Final = 2.0  # how long a node must be fitter before it replaces a leader that can still serve
 SETTLE: Final = 2.0  # how long after an election a leader stays, so that no request waits for two takeovers
 
 
 @dataclass(slots=True)
 class _Eligible:
-    """The partitions that another node last reported as able and willing to lead."""
+    """The partitions that another node last reported as able to lead, and its faults then."""
 
     partitions: int
-    since: float  # it has reported the same mask without a gap since this time
+    faults: int
+    since: float  # it has reported the same without a gap since this time
     heard_at: float  # of the last report, which is stale after one lease duration
 
 
@@ -38,12 +42,13 @@ class Election:
     """The election policy of `node`, for leases of `duration` seconds.
 
     Stalls of an event loop excuse at most `busy_timeout` seconds of a lapse of the lease. In all methods, `alive` are
-    the other nodes that can take part in a quorum, and `willing` is whether this node wants to lead.
+    the other nodes that can take part in a quorum.
     """
 
     def __init__(self, node: str, duration: float, rng: random.Random, busy_timeout: float = 0.0) -> None:
         # The partitions in which this node is a candidate. Its lease requests ask for them.
         self.standing = 0
+        self.faults: Counter[str] = Counter()  # by node, including this one; see fitness.py
         self._node, self._duration, self._rng, self._busy_timeout = node, duration, rng, busy_timeout
         self._eligible: dict[str, _Eligible] = {}  # by node
         # For each group with vacant partitions, the time from which this node waits its turn. In the future after a
@@ -62,12 +67,13 @@ class Election:
         self._stalled_at = -math.inf  # when it or a grantor was last stalled
 
     def heard(self, now: float, node: str, eligible: int) -> None:
-        """Record that `node` is able and willing to lead the partitions `eligible`."""
-        before = self._eligible.get(node)
-        if before is not None and before.partitions == eligible and now - before.heard_at < self._duration:
+        """Record that `node` is able to lead the partitions `eligible`."""
+        before, faults = self._eligible.get(node), self.faults[node]
+        is_recent = before is not None and now - before.heard_at < self._duration
+        if before is not None and is_recent and (before.partitions, before.faults) == (eligible, faults):
             before.heard_at = now
         else:
-            self._eligible[node] = _Eligible(eligible, now, now)
+            self._eligible[node] = _Eligible(eligible, faults, now, now)
 
     def note_leaders(self, sets: ReplicaSets, leaders: Mapping[str, int]) -> None:
         """Record the partitions that each node leads, this one included.
@@ -85,11 +91,11 @@ class Election:
         """Record that a leader has handed these partitions over, so that a preferred candidate is known to be alive."""
         self._released |= partitions
 
-    def rival(self, now: float, sets: ReplicaSets, node: str, partitions: int, *, willing: bool) -> None:
+    def rival(self, now: float, sets: ReplicaSets, node: str, partitions: int) -> None:
         """Withdraw where `node` requests the same `partitions` and is preferred: two candidates split the vote."""
         for group in sets.groups:
             contended = group.partitions & partitions & self.standing
-            if contended and self._node in group.candidates and node in self._ahead(group, willing=willing):
+            if contended and self._node in group.candidates and node in self._ahead(group):
                 self._withdraw(group, now)
 
     def contested(self, now: float, partitions: int) -> None:
@@ -105,7 +111,7 @@ class Election:
         """
         return partitions and majority(sets.reads, dict.fromkeys((self._node, *alive), sets.all), partitions)
 
-    def stand(self, now: float, sets: ReplicaSets, vacant: int, alive: Collection[str], *, willing: bool) -> None:
+    def stand(self, now: float, sets: ReplicaSets, vacant: int, alive: Collection[str]) -> None:
         """Update `standing`, given the `vacant` partitions: those without a leader that this node is able to lead."""
         self._stand_at = math.inf
         vacant = self.quorate(sets, vacant, alive)
@@ -124,9 +130,9 @@ class Election:
         for group in groups:
             if now >= self._give_up_at.get(group, math.inf):
                 self._withdraw(group, now)
-            ahead = self._ahead(group, willing=willing)
             # The number of live candidates whose turn comes first.
-            rank = sum(node in alive and not self._declines(now, node, group) for node in ahead) + (not willing)
+            rank = sum(node in alive and not self._declines(now, node, group) for node in self._ahead(group))
+            rank += self.faults[self._node] > 0  # faults are news, which others may not have yet
             stagger = HANDOVER_STAGGER if group.partitions & self._released else STAGGER
             at = self._vacant_since[group] + rank * stagger * self._duration
             if at <= now:
@@ -151,38 +157,41 @@ class Election:
         """Record that this node or a grantor was stalled until `now`, so that a lapse of the lease counts from then."""
         self._stalled_at = now
 
-    def to_hand_over(self, now: float, sets: ReplicaSets, led: int, alive: Collection[str], *, willing: bool) -> int:
-        """Those of the partitions `led` that this node should hand over to a live and willing candidate.
+    def to_hand_over(self, now: float, sets: ReplicaSets, led: int, alive: Collection[str]) -> int:
+        """Those of the partitions `led` that this node should hand over to a fitter candidate.
 
-        An unwilling leader hands over to any candidate. A willing one hands over only to a preferred candidate, in two
-        cases: its replica set has two leaders, or the region is sharded and the load should be spread again.
+        An equally fit one that is preferred gets them in two cases: the replica set has two leaders, or the region is
+        sharded and the load should be spread again.
         """
-        found, settled = 0, now >= self._won_at + SETTLE * self._duration
+        found, own = 0, self.faults[self._node]
+        rebalances = now >= self._won_at + SETTLE * self._duration and sets.ring.target is None and len(sets.groups) > 1
         for group in sets.groups:
             partitions = group.partitions & led
-            if not partitions:
-                continue
             divided = partitions != group.partitions  # this node leads only a part of the replica set
-            if not willing:
-                ahead, stable = group.candidates, 0.0
-            elif divided or (settled and sets.ring.target is None and len(sets.groups) > 1):
-                ahead, stable = self._ahead(group, willing=True), 0.0 if divided else STABLE * self._duration
-            else:
+            if not partitions or not (own or divided or rebalances):
                 continue
-            if any(node in alive and self._accepts(now, node, partitions, stable) for node in ahead):
-                found |= partitions
+            for node in self._ahead(group):
+                if self.faults[node] < own:
+                    stable = PROVEN if own < Fault.DECLINES else 0.0
+                elif divided or rebalances:
+                    stable = 0.0 if divided else STABLE
+                else:
+                    continue
+                if node in alive and self._accepts(now, node, partitions, stable * self._duration):
+                    found |= partitions
         return found
 
     def next_time(self) -> float:
         """When `stand` has to be called again; infinite if never."""
         return min((self._stand_at, *self._give_up_at.values()))
 
-    def _ahead(self, group: CandidateOrder, *, willing: bool) -> Members:
-        """The candidates that are preferred to this node; all candidates if it is not `willing`."""
-        candidates, led = group.candidates, self._incumbents
-        if led:
-            candidates = tuple(sorted(candidates, key=lambda node: -(led.get(node, 0) & group.partitions).bit_count()))
-        return candidates[: candidates.index(self._node)] if willing else candidates
+    def _ahead(self, group: CandidateOrder) -> Members:
+        """The candidates that are preferred to this node."""
+        candidates, led, faults = group.candidates, self._incumbents, self.faults
+        if led or faults:
+            shares = {node: (led.get(node, 0) & group.partitions).bit_count() for node in candidates}
+            candidates = tuple(sorted(candidates, key=lambda node: (faults[node], -shares[node])))
+        return candidates[: candidates.index(self._node)]
 
     def _withdraw(self, group: CandidateOrder, now: float) -> None:
         self.standing &= ~group.partitions
@@ -204,5 +213,6 @@ class Election:
             known is not None
             and now - known.heard_at < self._duration
             and not partitions & ~known.partitions
+            and known.faults == self.faults[node]
             and now - known.since >= stable
         )

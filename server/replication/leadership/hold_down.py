@@ -1,4 +1,4 @@
-"""The hold-down timer, which keeps a node from leading for a while after it has failed as a leader."""
+"""The hold-down timer, which keeps a node from a role for a while after it has failed in it."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ HOLD: Final = Backoff(30.0, 3600.0)
 class HoldDown:
     """An exponential back-off.
 
-    Its length doubles with each relapse, so leadership settles even if leading is what causes the fault.
+    Its length doubles with each relapse, so a role settles even if holding it is what causes the fault.
     """
 
     def __init__(self) -> None:
-        self._until = -math.inf  # the end of the current or last hold-down
+        self.until = -math.inf  # the end of the current or last hold-down
         self._relapses = 0  # reset after `HOLD.longest` without a fault
 
     def holds(self, now: float) -> bool:
-        """Whether the node should avoid leading."""
-        return now < self._until
+        """Whether the node should avoid the role."""
+        return now < self.until
 
     def extend(self, now: float) -> bool:
         """Restart the timer, because the fault is present. Returns whether a new hold-down begins."""
         if begins := not self.holds(now):
-            relapse = now - self._until < HOLD.longest
+            relapse = now - self.until < HOLD.longest
             self._relapses = self._relapses + 1 if relapse else 0
-        self._until = now + HOLD.delay(self._relapses)
+        self.until = now + HOLD.delay(self._relapses)
         return begins

@@ -36,6 +36,7 @@ from everwrite.api.database import Database
 from everwrite.replica.store import take_timestamp
 from everwrite.server.replication.leadership.commit_watch import STEP_DOWN, UNHEALTHY, CommitWatch
 from everwrite.server.replication.leadership.election import Election
+from everwrite.server.replication.leadership.fitness import Fault, Fitness, LogLag
 from everwrite.server.replication.leadership.grantor import Grantor
 from everwrite.server.replication.leadership.hold_down import HoldDown
 from everwrite.server.replication.leadership.holder import Holder, Vote
@@ -78,6 +79,7 @@ class Leases:
     Args:
         emit: Takes the effects: frames to send, log lines and `LeadersChanged`.
         holder: This node's lease, which `tenures` reads too.
+        fitness: The faults by which nodes are ranked. Call `wake` when one of its checks has a new result.
         alive: Whether a peer can take part in a quorum at a given time.
         complete: Whether this node can: it holds every write that it has ever acknowledged.
         committed: Returns the store's applied vector as of its last fsync.
@@ -93,6 +95,7 @@ class Leases:
         emit: Callable[[Effect], None],
         rng: random.Random,
         holder: Holder,
+        fitness: Fitness,
         *,
         alive: Callable[[float, Peer], bool | None],
         complete: Callable[[], bool],
@@ -100,9 +103,6 @@ class Leases:
         awaits_sync: Callable[[int], bool],
         tenures: Tenures | None = None,
     ) -> None:
-        # Subsystems add checks that return False while this node should not lead, and call `wake` when a result
-        # changes.
-        self.conditions: list[Callable[[], bool]] = []
         # The last `LeadersChanged` that was emitted: the state by which the request path runs and routes commands.
         self.shown = LeadersChanged()
         # The partitions that have long failed to commit, although this node hears a majority of their replicas.
@@ -145,11 +145,12 @@ class Leases:
             str, PositionReport
         ] = {}  # by node: the positions in its last grant; see `Holder.was_decided_by`
         self._tails: list[Tail] = []  # the sealed writes that this node lacks, and a majority may lack
-        # This node has restarted while its old lease may last. It is unwilling until its probation ends.
-        self._yielding = False
-        # It has failed to commit as a leader. It is unwilling until the hold-down ends.
-        self._stepped_down = False
-        self._hold_down = HoldDown()
+
+        # Its fitness.
+        self._fitness, self._log_lag = fitness, LogLag()
+        self._yielding = False  # it has restarted while its old lease may last, and is on probation
+        self._hold_down = HoldDown()  # it has failed to commit as a leader
+        self._declining: dict[str, int] = {}  # by node: the faults that its last lease message implies
 
         # The handover.
         self._resigning = 0  # the partitions being handed over; a subset of `Holder.tenure` after each step
@@ -175,7 +176,7 @@ class Leases:
         self.wake(now)
 
     def wake(self, now: float) -> None:
-        """Re-evaluate, because the ring, a link or one of the `conditions` has changed."""
+        """Re-evaluate, because the ring, a link or a node's fitness has changed."""
         self._step_soon(now)
 
     def tick(self, now: float) -> None:
@@ -206,20 +207,23 @@ class Leases:
             return True
         self._notice_pause(now)
         standing = self._election.standing
+        if (declines := 0 if message.willing else Fault.DECLINES.value) != self._declining.get(hello.node, 0):
+            self._declining[hello.node] = declines
+            self._rank()
         if isinstance(message, LeaseRequest):
             self._commits.heard(hello.node, hello.origin, message.issued)
             grant = self._grant(now, hello.node, hello.origin, message)
             self._send(link, grant)
             dropped = self._leaders.announce(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
             self._election.released(dropped)
-            if message.willing and standing:
-                self._election.rival(now, self._sets, hello.node, decode_mask(message.wanted), willing=self._willing())
+            if standing:
+                self._election.rival(now, self._sets, hello.node, decode_mask(message.wanted))
             content: tuple[object, ...] = (message.wanted, message.leading, grant.granted, grant.fresh)
         else:
             self._count(now, hello.node, link.session.connection, message)
             self._leaders.relay(now, hello.node, decode_mask(message.relays))
             content = (message.granted, message.fresh, message.relays, message.probation, message.epoch)
-        self._election.heard(now, hello.node, decode_mask(message.able) if message.willing else 0)
+        self._election.heard(now, hello.node, decode_mask(message.able))
         sender = hello.node, type(message)
         content = (*content, message.able, message.willing, link.session.connection)
         before, heard_at = self._last_heard.get(sender, ((), now))
@@ -328,7 +332,7 @@ class Leases:
             floor=self._grantor.floor,
             forgotten=self._restart_floor,
             able=encode_mask(self._able()),
-            willing=self._willing(),
+            willing=not self._fitness.own,
             relays=encode_mask(relays),
             committed=self.positions.durable() if request.positions else None,
             known=self.positions.known() if settled else None,
@@ -378,7 +382,7 @@ class Leases:
         pace = min(PACE * len(self._alive_nodes) ** 2, PACE_MAX) * self._interval
         self._paced_until = now + min(max(pace, now - self._due_at), self._interval)
         self._notice_pause(now)
-        self._yielding &= now < self._probation_until and not self._holder.tenure
+        self._review_fitness(now)
         self._alive_nodes = alive = self._alive(now)
         self._election.note_leaders(sets, {**self._leaders.direct(now), self._node: self._holder.tenure})
         begun = self._advance(now, sets, alive)
@@ -388,7 +392,7 @@ class Leases:
         self._watch_commits(now, sets, alive, leaders, sum(relayed.values()))
         led = sum(leaders.values())
         taken = holder.tenure | self._grantor.promised(now, besides=self._store.origin) | led | sum(relayed.values())
-        self._election.stand(now, sets, self._able() & ~taken, alive, willing=self._willing())
+        self._election.stand(now, sets, self._able() & ~taken, alive)
 
         wanted = holder.tenure | self._election.standing
         # A node that cannot reach a leader sends requests too, even empty ones: the grants name the relays.
@@ -424,7 +428,7 @@ class Leases:
             if is_replaceable and self._hold_down.extend(now):
                 text = f"declining leadership: no write was committed for {STEP_DOWN * commits.unit:g} s"
                 self._log(logging.WARNING, "commit_stalled", text)
-        self._stepped_down = self._hold_down.holds(now)
+                self._review_fitness(now)
 
     def _advance(self, now: float, sets: ReplicaSets, alive: set[str]) -> int:
         """Advance this node's tenures: begin new ones, give up lost ones, seal, and catch up.
@@ -503,7 +507,7 @@ class Leases:
             return
         able = self._able()
         staying = holder.valid & able & ~self._resigning
-        leaving = self._election.to_hand_over(now, sets, staying, alive, willing=self._willing())
+        leaving = self._election.to_hand_over(now, sets, staying, alive)
         if leaving := leaving | (holder.tenure & ~able & ~self._resigning):
             self._resigning |= leaving
             self._resigning_since, self._last_write = now, None
@@ -561,7 +565,7 @@ class Leases:
             ceiling=ceiling,
             issued=self._store.last_timestamp,
             able=encode_mask(able),
-            willing=self._willing(),
+            willing=not self._fitness.own,
             positions=bool(self._takeover.behind or self._election.standing),
         )
         voters = self._sets.ring.data_nodes()
@@ -676,11 +680,24 @@ class Leases:
             self._filled = membership.filled, mask_of(membership.filled)
         return self._coordinated & self._filled[1]
 
-    def _willing(self) -> bool:
-        """Whether this node wants to lead. An unwilling node stands last, and hands over if another is willing."""
-        lagging = self._tenures is not None and self._tenures.lagging
-        declines = lagging or self._yielding or self._stepped_down
-        return self._complete() and all(each() for each in self.conditions) and not declines
+    def _review_fitness(self, now: float) -> None:
+        """Update this node's faults, and rank the candidates."""
+        tenures, lag = self._tenures, self._log_lag
+        assert tenures is not None
+        self._yielding &= now < self._probation_until and not self._holder.tenure
+        # A leader that had caught up stays, whatever it lacks of other leaders' logs.
+        if lag.is_behind or not self._holder.tenure:
+            origins = (peer.origin for peer in self._membership.members() if peer.receiver and peer.origin)
+            commits = {origin: tenures.ledger.commit_position(origin, self._coordinated) for origin in origins}
+            lag.update(now, commits, self._store.applied_dict())
+        faults = Fault.BEHIND.when(lag.is_behind or tenures.lagging or not self._complete())
+        faults |= Fault.CANNOT_COMMIT.when(self._hold_down.holds(now)) | Fault.RESTARTED.when(self._yielding)
+        self._fitness.update(now, faults)
+        self._rank()
+
+    def _rank(self) -> None:
+        faults = {**self._declining, **self._fitness.neighbours, self._node: self._fitness.own}
+        self._election.faults = Counter({node: each for node, each in faults.items() if each})
 
     def _alive(self, now: float) -> set[str]:
         """The other nodes of the region that can take part in a quorum."""

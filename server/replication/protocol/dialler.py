@@ -22,6 +22,8 @@ PATIENCE: Final = 4
 class Dialler:
     """The dials under way and those to come; `follows` says which peers this node should receive from.
 
+    Any other peer is probed, by a dial that ends after the TLS handshake, for as long as it has `unanswered_since`.
+
     Invariant: a peer that is dialled has `dialling` and `dial_deadline`, one that waits for its dial `redial_at`.
     """
 
@@ -59,9 +61,9 @@ class Dialler:
         return self._settings.dial_timeout * (PATIENCE if peer.region != self._region and self._peers.many else 1)
 
     def arrange(self, now: float) -> None:
-        """Dial whom this node follows and has no connection with, and no others."""
+        """Dial the peers that this node follows or probes and has no connection with, and no others."""
         for peer in self._peers:
-            if peer.address is None or not self._follows(peer):
+            if not self._wants(peer):
                 peer.redial_at = None
             elif not self._stopped:
                 idle = peer.receiver is None and peer.dialling is None and peer.redial_at is None
@@ -69,13 +71,34 @@ class Dialler:
 
     def schedule(self, now: float, peer: Peer) -> None:
         """The connection, or the attempt to make one, has ended: plan the next."""
-        if peer.address is not None and not self._stopped and self._follows(peer):
+        if not self._stopped and self._wants(peer):
             peer.redial_at = now + peer.backoff(self._settings, self._rng)
 
     def hurry(self, now: float, peer: Peer) -> None:
         """The peer is there: don't sit out the back-off."""
         if peer.redial_at is not None and peer.retry_soon:
             peer.redial_at = max(now, self._first_at.get(peer, now))
+
+    def probe(self, now: float, peer: Peer, *, since: float) -> None:
+        """Test the link to a peer that has given no answer `since` then, unless that is being done anyway."""
+        if peer.receiver is None and peer.unanswered_since is None and peer.address is not None:
+            peer.unanswered_since = since
+            self.arrange(now)
+
+    def retry(self, now: float, peer: Peer, patience: float) -> None:
+        """The peer's region is back: end the back-off, and give a dial under way only `patience` seconds in all."""
+        self.hurry(now, peer)
+        if peer.dial_deadline is not None:
+            peer.attempts = 0
+            peer.dial_deadline = min(peer.dial_deadline, max(now, peer.dialled_at + patience))
+
+    def answered(self, peer: Peer) -> bool:
+        """A dial has succeeded. Returns whether its connection is to be used."""
+        peer.unanswered_since = None
+        return not peer.probed or self._follows(peer)
+
+    def _wants(self, peer: Peer) -> bool:
+        return peer.address is not None and (peer.unanswered_since is not None or self._follows(peer))
 
     def ended(self, connection: int) -> Peer | None:
         """A dial has succeeded or failed: whom it was for, None when it isn't wanted any more."""
@@ -101,6 +124,8 @@ class Dialler:
                 peer.redial_at = None
                 peer.dialling = self.take_number()
                 peer.dial_deadline = now + self.timeout(peer)
+                peer.dialled_at, peer.probed = now, not self._follows(peer)
+                peer.unanswered_since = now if peer.unanswered_since is None else peer.unanswered_since
                 self._under_way[peer.dialling] = peer
                 dials.append(Dial(peer.dialling, peer.next_address()))
         return dials

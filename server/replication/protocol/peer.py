@@ -66,8 +66,11 @@ class Peer:
         self.given = address  # by the configuration
         self.former = False  # its region's ring doesn't name it any more
         self.dialling: int | None = None
+        self.dialled_at = 0.0
         self.dial_deadline: float | None = None
         self.redial_at: float | None = None
+        self.unanswered_since: float | None = None  # since when its dials or `receiver` have had no answer
+        self.probed = False  # the last dial only tests the link
         self.attempts = 0
         self.retry_soon = True
         self.receiver: Receiver | None = None

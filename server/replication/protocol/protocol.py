@@ -32,6 +32,7 @@ from everwrite.server.replication.protocol.wire.messages import (
     KeyState,
     LeaseGrant,
     LeaseRequest,
+    LinkNews,
     Message,
     Monitor,
     PartsTaken,
@@ -125,7 +126,7 @@ Event = type[Message] | Local
 # What doesn't belong to the stream and may come at any time after the hello, by who sends it.
 _FROM_BOTH: Final = (
     RingNews, RingState, RingVote, Reroute, Forward, Forwarded, Probe, Receipt, LeaseRequest, LeaseGrant,
-    TenureNews, Commits, ResidencyNews, VersionNews,
+    TenureNews, Commits, ResidencyNews, VersionNews, LinkNews,
 )  # fmt: skip
 
 

@@ -31,6 +31,8 @@ from everwrite.server.replication.replicator.topology.relays import Relays
 from everwrite.server.replication.replicator.topology.rests import Rests
 
 STALL_SECONDS: Final = 1.0
+# In heartbeat intervals between regions: a link that is silent for so long counts as lost, before it is closed.
+SILENT_BEATS: Final = 2.5
 # Of the region's heartbeat interval: how early a heartbeat to another region may leave.
 EARLY_PART: Final = 0.9
 
@@ -48,6 +50,7 @@ class LinkDriver:
     relays: Relays
     rests: Rests
     tenures: Tenures | None
+    on_silence: Callable[[float, Receiver | Sender, bool], None]  # told whether a link's heartbeats are overdue
     clock: ClockWatch | None
     guard: Callable[..., Any]  # runs a step, and hands its errors to `Replicator.fail`
 
@@ -75,6 +78,11 @@ class LinkDriver:
         stall = now - session.heartbeat_at - link.settings.heartbeat_interval - rest
         if self.settings.busy_timeout and session.hello is not None and stall > STALL_SECONDS:
             session.excuse(now, stall)
+        if stall <= link.settings.heartbeat_interval:
+            silent_at = session.heard_at + SILENT_BEATS * self.settings.heartbeat_interval + rest
+            if link.settings is self.links.near_settings and isinstance(link, Receiver) and session.hello is not None:
+                silent_at = link.failure.suspected_at()
+            self.on_silence(now, link, silent_at <= now)
         # The sums are those of `due_at`, to the last bit: else a timer could come and find nothing due.
         if session.heard_at + self.settings.dead_after + rest <= now:
             self.links.refuse(now, link, "timeout", f"{session.who} was silent for {now - session.heard_at:.1f} s")

@@ -67,7 +67,7 @@ class Links:
         self.resyncs.retain(now, [peer.transfers.saved_as for peer in self.peers if peer.transfers.resync is not None])
         for peer, close in self.dialler.expire(now):
             self.path.effects.append(close)
-            self.unreachable(now, peer, f"no answer within {self.dialler.timeout(peer):g} s")
+            self.unreachable(now, peer, f"no answer within {now - peer.dialled_at:.2g} s")
         self.path.effects.extend(self.dialler.due(now))
 
     def unreachable(self, now: float, peer: Peer, reason: str) -> None:

@@ -24,8 +24,10 @@ from everwrite.api.database import Database
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.server.common.placement.driver import Request
 from everwrite.server.common.placement.file import RingFile
+from everwrite.server.common.placement.link_graph import Place
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import MESH, Topology
+from everwrite.server.replication.leadership.fitness import Fitness
 from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.leadership.tenures import Tenures
@@ -64,6 +66,7 @@ from everwrite.server.replication.protocol.wire.messages import (
     Hello,
     LeaseGrant,
     LeaseRequest,
+    LinkNews,
     Message,
     Monitor,
     Probe,
@@ -102,6 +105,8 @@ from everwrite.server.replication.replicator.state_recording import StateRecordi
 from everwrite.server.replication.replicator.timers import Idleness, Timers
 from everwrite.server.replication.replicator.topology.backfills import Backfills
 from everwrite.server.replication.replicator.topology.gateways import Gateways
+from everwrite.server.replication.replicator.topology.link_monitor import LinkMonitor
+from everwrite.server.replication.replicator.topology.link_reports import REPORTS_SINCE, LinkReports
 from everwrite.server.replication.replicator.topology.log_order import LogOrder
 from everwrite.server.replication.replicator.topology.relays import Relays
 from everwrite.server.replication.replicator.topology.rests import Rests
@@ -205,8 +210,9 @@ class Replicator:
             self.tenures = Tenures(
                 setup.database, self.membership, path.links, self.settings, self._emit, self, holder, keep_void
             )
+        self.fitness = Fitness()
         self.leases = Leases(
-            store, self.membership, self.settings, self._emit, rng, holder,
+            store, self.membership, self.settings, self._emit, rng, holder, self.fitness,
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
             awaits_sync=awaits_sync, tenures=self.tenures,
         )  # fmt: skip
@@ -239,13 +245,19 @@ class Replicator:
             *([self.tenures] if self.tenures is not None else []),
         )
         self._dialler = Dialler(identity.region, self.peers, self.settings, rng, self._gateways.follows)
+        place = Place(identity.region, identity.node)
+        self.monitor = LinkMonitor(
+            place, self.membership, LinkReports(place, self.peers, path.links, store.now_ms, self._emit), self._dialler,
+            self.rests, self.fitness, self.region.others_connected, self.settings.region_heartbeat_interval, self._emit,
+        )  # fmt: skip
+        self.version.once_at(REPORTS_SINCE, self.monitor.enable)
         self.links = Links(
             store, identity, self.settings, path, self.peers, peer_of, self._dialler, self.region, self.forwards,
             self._link_lost, resyncs,
         )  # fmt: skip
         self.driver = LinkDriver(
             self.settings, path, self.links, self.region, self._gateways, self._backfills, self._relays, self.rests,
-            self.tenures, clock, self._guard,
+            self.tenures, self._note_silence, clock, self._guard,
         )  # fmt: skip
         self.handshake = Handshake(
             store, identity, software, self.settings, path, self.peers, self._dialler, self.links, self.driver,
@@ -254,7 +266,7 @@ class Replicator:
         )  # fmt: skip
         sources = [part.next_time for part in (self.filling, self.membership, self._relays, self._log_order)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at, self._gateways.next_time]
-        sources.append(self.recording.next_time)
+        sources += [self.recording.next_time, self.monitor.next_time]
         self._timers = Timers(self.path.links, self.rests.agreed, self._dialler, self.region, self.leases, sources)
         self._idleness = Idleness()
         self._stirred = True  # anything may have changed but positions since `finish` has looked
@@ -294,7 +306,10 @@ class Replicator:
         """A dial has succeeded and the peer's certificate says `identity`."""
         if (peer := self._dialler.ended(connection)) is None:
             return [Close(connection, "no longer wanted")]
-        self.handshake.dialled(now, connection, peer, identity)
+        if self._dialler.answered(peer):
+            self.handshake.dialled(now, connection, peer, identity)
+        else:
+            self._emit(Close(connection, "the link works"))
         return self.finish(now)
 
     def dial_failed(self, now: float, connection: int, reason: str) -> list[Effect]:
@@ -512,6 +527,10 @@ class Replicator:
         """Whether no peer lacks a change of this node that is older than `KEEPING_UP_SECONDS`."""
         return all(peer.send_lag_seconds(now) <= KEEPING_UP_SECONDS for peer in self.peers)
 
+    def reachable(self) -> dict[str, list[str]]:
+        """The nodes of each other region that requests reach, directly or through a neighbour."""
+        return self.monitor.reachable(self.forwards.reachable(self.membership.rings()))
+
     def hubs(self) -> dict[str, str]:
         """For each region that gets this region's changes through a hub, the first hub on the way."""
         return self._gateways.hubs()
@@ -602,6 +621,10 @@ class Replicator:
             return link.session.connection in self.path.links
         if type(message) is RingNews and self.membership.knows(message.ring):
             return True
+        if type(message) is LinkNews:
+            if self.monitor.reports.handle(now, link, message):
+                self._stirred, self.path.steady = True, False
+            return True
         if type(message) is VersionNews:
             self.version.handle(now, link, message)
             return True
@@ -620,7 +643,7 @@ class Replicator:
             self.driver.handle(now, link, message)
         elif isinstance(message, Hello):
             self.handshake.greet(now, link, message)
-            self._link_ready(link)
+            self._link_ready(now, link)
             self._guard(now, None, self.version.review, now)
         elif isinstance(message, Monitor):
             self.links.accept_monitor(now, link)
@@ -671,7 +694,13 @@ class Replicator:
     def _offer(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         return any(handle(now, link, message) for handle in (*self._part_handlers, *self.handlers))
 
-    def _link_ready(self, link: Receiver | Sender) -> None:
+    def _note_silence(self, now: float, link: Receiver | Sender, silent: bool) -> None:
+        peer = self.links.peer_of.get(link.session.connection)
+        if peer is not None and self.monitor.note_silence(now, peer, link, silent=silent):
+            self._stirred = True
+
+    def _link_ready(self, now: float, link: Receiver | Sender) -> None:
+        self.monitor.reports.greeted(now, link)
         self._order_links()
         self.watching.greeted(link)
         if self.pubsub is not None:
@@ -679,6 +708,7 @@ class Replicator:
 
     def _link_lost(self, now: float, link: Receiver | Sender) -> None:
         self._stirred, self.path.steady = True, False
+        self.monitor.link_lost(link)
         self.filling.link_lost(now, link)
         self.watching.link_lost(link)
         if self.tenures is not None:
@@ -774,8 +804,12 @@ class Replicator:
                 writer.uncommitted = False
         self.region.note_changes(now)
         self.watching.note_changes(now)
-        if self._stirred and not (self._stopping or self.path.failed):
-            self.leases.wake(now)
+        if not (self._stopping or self.path.failed):
+            if self.monitor.review(now, stirred=self._stirred or timed):
+                self._stirred, self._gateways.graph = True, self.monitor.graph
+                self._effects += self.pubsub.reroute() if self.pubsub is not None else ()
+            if self._stirred:
+                self.leases.wake(now)
         if self._stirred:
             self._idleness.note_activity(now)
         self._stirred |= timed

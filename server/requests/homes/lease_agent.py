@@ -48,7 +48,7 @@ class LeaseAgent:
     """Votes on home leases and, on a node that `stores` keys, holds them.
 
     `data_nodes()` gives the data nodes of this region, and `living()` the other ones that are reachable.
-    `tunnelled(region)`: whether a region is reached through Kafka.
+    `tunnelled(region)`: whether a region is reached through Kafka. `faults(node)`: see `Fitness`.
     """
 
     def __init__(
@@ -63,8 +63,9 @@ class LeaseAgent:
         living: Callable[[], Collection[str]],
         tunnelled: Callable[[str], bool],
         witness: WitnessLink,
+        faults: Callable[[str], int],
     ) -> None:
-        self._witness = witness
+        self._witness, self._faults = witness, faults
         self._store, self._homes, self._broadcast, self._sync = store, homes, broadcast, sync
         self._stores, self._data_nodes, self._living, self._tunnelled = stores, data_nodes, living, tunnelled
         self._grantor = HomeGrantor(store, homes.table, trio.current_time(), homes.apply_stored)
@@ -202,7 +203,7 @@ class LeaseAgent:
         reachable = {name for name, nodes in self._broadcast.regions().items() if nodes}
         if self._witness.is_up:
             reachable.add(self._witness.voter)
-        living = sorted({node, *self._living()})
+        living = sorted({node, *self._living()}, key=lambda name: (self._faults(name), name))
         if 2 * len(living) > len(self._data_nodes()) and not self._store.read_only_because:
             reachable.add(region)
         eligible = region not in self._homes.table.drained()

@@ -3,7 +3,7 @@
 Subscriptions travel from the node that dialled a link, messages towards it. Within a region every node knows the
 subscriber counts of all others. A node that follows a node of another region, as its gateway, tells it the counts of
 the whole region; each message crosses to one gateway, which fans it out. A node that reaches a region only through a
-hub *watches* that route, and the hub passes the region's counts on.
+hub *watches* that route, and the hub passes the region's counts on. A neighbour is the hub for a lost link.
 
 Invariants:
 - A message takes one path to each node, and links keep its order. Only `recover` sends one again.
@@ -65,15 +65,18 @@ RESERVE_PART: Final = 1 / 4
 CHANNEL_RESERVE_PART: Final = 1 / 128
 RESERVED_CHANNELS_MAX: Final = 10_000
 SUBSCRIPTION_FRAMES_MAX: Final = 8
-# A path has at most two hubs.
-HOPS_MAX: Final = 2
+# A path has at most two hubs, and a neighbour before them.
+HOPS_MAX: Final = 3
 # Of `SendFrame`; those of forwarded requests and their answers are far closer to zero.
 SERIES: Final = -(1 << 62)
 ITEM_BYTES: Final = 16
 _LOST: Final[Publication] = (FLUSH, b"", b"")
 _NOBODY: Final = Interest()
 
-# A region, and the number of hubs that a message for it has reached.
+# Before its name, a node of this region as the destination of a route.
+NEAR: Final = "/"
+
+# A destination, and the number of hops that a message for it has made.
 _Route = tuple[str, int]
 
 
@@ -108,6 +111,7 @@ class _Outlet:
 
     session: Session
     region: str
+    node: str
     origin: int
     interest: Interest = field(default_factory=Interest)
     routes: list[_Route] = field(default_factory=list)
@@ -122,10 +126,10 @@ class _Outlet:
 class Router:
     """One node's part. Methods that return effects want them performed in order.
 
-    `hubs()` gives, for each region that is reached through another one, that other region. `region` holds the
-    subscriptions of this node's whole region, and `elsewhere` those of each other region that its messages reach.
-    `setting` is the newest cluster-wide value of notify-keyspace-events with its time (Unix milliseconds), or time 0
-    if none was set.
+    `hubs()` gives, for each region that is reached through another one, that other region. `detours()` gives the
+    neighbours that stand in for lost links; see `LinkMonitor`. `region` holds the subscriptions of this node's whole
+    region, and `elsewhere` those of each other region that its messages reach. `setting` is the newest cluster-wide
+    value of notify-keyspace-events with its time (Unix milliseconds), or time 0 if none was set.
     """
 
     def __init__(
@@ -133,6 +137,7 @@ class Router:
         region: str,
         hubs: Callable[[], Mapping[str, str]] = dict,
         *,
+        detours: Callable[[], Mapping[str, str]] = dict,
         withheld: Callable[[str], KeyFilter] = lambda _region: NO_KEYS,
         has_rules: Callable[[], bool] = bool,
         on_overuse: OnOveruse = ignore_overuse,
@@ -145,7 +150,7 @@ class Router:
         # The keys that are not exchanged with a region, and whether there are residency rules at all.
         self.withheld, self.has_rules = withheld, has_rules
         self._name = region
-        self._hubs, self._on_overuse = hubs, on_overuse
+        self._hubs, self._detours, self._on_overuse = hubs, detours, on_overuse
         self._own = Interest()
         self._duplicates = Duplicates()
         self._inlets: dict[int, _Inlet] = {}
@@ -183,17 +188,16 @@ class Router:
         if self._outlets:
             self._fan_out(messages)
             if crossing := [message for message in messages if message[0] in (CHANNEL, SHARD, USES)]:
-                gateways = self._gateways()
-                for outlet in gateways.values():
+                for outlet in self._gateways().values():
                     self._send_matching(outlet, crossing)
-                for region in self._hubs():
-                    if region not in gateways:
+                for region in self._next_hops():
+                    if not region.startswith(NEAR):
                         self._relay(crossing, region, 0)
         return self.flush()
 
     def publish_to(self, tag: int, messages: Sequence[Publication]) -> list[Effect]:
         """Send messages only to the subscribers in the other region with this `region_tag`."""
-        for region in {*self._gateways(), *self._hubs()}:
+        for region in {*self._gateways(), *self._next_hops()}:
             if instance_id(0, region) == tag:
                 self._relay(messages, region, 0)
         return self.flush()
@@ -234,7 +238,7 @@ class Router:
             return []
         near = hello.region == self._name
         if session.role is Role.SENDER:
-            self._outlets[session.connection] = _Outlet(session, hello.region, hello.origin)
+            self._outlets[session.connection] = _Outlet(session, hello.region, hello.node, hello.origin)
             return self.reroute()
         dirty = dict.fromkeys(self._own if near else (topic for topic in self.region if topic[0] != TRACKING))
         has_setting = self.setting[0] > 0
@@ -249,25 +253,27 @@ class Router:
         if inlet is not None and inlet.near:
             self._effects.append(PubSubReceived([_LOST]))
         if outlet is not None and outlet.region == self._name:
-            for topic in outlet.interest:
-                self._count(topic, -outlet.interest.count(topic))
+            for interest in (outlet.interest, *(each for to, each in outlet.beyond.items() if to[0].startswith(NEAR))):
+                for topic in interest:
+                    self._count(topic, -interest.count(topic))
             self._effects.append(PubSubReceived([]))
         return self.reroute()
 
     def reroute(self) -> list[Effect]:
         """Follow a change of the links or the hubs, so that counts come back on the paths that messages take."""
-        gateways, hubs = self._gateways(), self._hubs()
+        direct, hubs = self._direct(), self._next_hops()
         needed: dict[int, set[_Route]] = {connection: set() for connection in self._outlets}
 
         def counts_of(region: str, hops: int) -> Interest:
-            if region in gateways:
-                return gateways[region].interest
-            if hops >= HOPS_MAX or (hub := gateways.get(hubs.get(region, ""))) is None:
+            if region in direct:
+                return direct[region].interest
+            if hops >= HOPS_MAX or (hub := hubs.get(region)) is None:
                 return _NOBODY
             needed[hub.session.connection].add((region, hops + 1))
             return hub.beyond.setdefault((region, hops + 1), Interest())
 
-        self.elsewhere = [counts_of(region, 0) for region in sorted({*gateways, *hubs})]
+        counts = {region: counts_of(region, 0) for region in sorted({*direct, *hubs})}
+        self.elsewhere = [interest for region, interest in counts.items() if not region.startswith(NEAR)]
         for inlet in self._inlets.values():
             for route, watched in inlet.watched.items():
                 source = counts_of(*route) if route in inlet.routes else _NOBODY
@@ -297,7 +303,8 @@ class Router:
             inlet.watched = {route: _Watched() for route in message.routes} | inlet.watched
             return self.reroute()
         elif isinstance(message, RouteCounts) and outlet and (message.region, message.hops) in outlet.beyond:
-            self._set_far_counts(outlet.beyond[message.region, message.hops], message.counts)
+            interest = outlet.beyond[message.region, message.hops]
+            self._set_counts(interest, message.counts, near=message.region.startswith(NEAR))
             self._queue(outlet, SubscriptionsAck(0), 0)
         elif isinstance(message, PublishedAck) and outlet is not None and message.size <= outlet.in_flight:
             outlet.in_flight -= message.size
@@ -337,21 +344,18 @@ class Router:
         self._emit(inlet.session, inlet.session.encode(message))
 
     def _take_subscriptions(self, outlet: _Outlet, message: Subscriptions) -> None:
-        if outlet.region != self._name:
-            self._set_far_counts(outlet.interest, message.counts)
-        else:
-            for kind, name, count in message.counts:
-                if change := count - outlet.interest.count((kind, name)):
-                    outlet.interest.add((kind, name), change)
-                    self._count((kind, name), change)
+        self._set_counts(outlet.interest, message.counts, near=outlet.region == self._name)
         if (setting := (message.setting_ms, message.setting)) > self.setting:
             self._adopt(setting)
         self._queue(outlet, SubscriptionsAck(message.version), 0)
         self._effects.append(PubSubReceived([]))
 
-    def _set_far_counts(self, interest: Interest, counts: Sequence[tuple[int, bytes, int]]) -> None:
+    def _set_counts(self, interest: Interest, counts: Sequence[tuple[int, bytes, int]], *, near: bool) -> None:
         for kind, name, count in counts:
-            interest.add((kind, name), count - interest.count((kind, name)))
+            if change := count - interest.count((kind, name)):
+                interest.add((kind, name), change)
+                if near:
+                    self._count((kind, name), change)
         for inlet in self._inlets.values():
             for watched in inlet.watched.values():
                 if watched.source is interest:
@@ -378,17 +382,35 @@ class Router:
         for outlet in self._outlets.values():
             if outlet.region == self._name:
                 self._send_matching(outlet, messages)
+        for target in self._next_hops() if self._detours() else ():
+            if target.startswith(NEAR):
+                self._relay(messages, target, 0)
 
     def _gateways(self) -> dict[str, _Outlet]:
         """The link to each other region. It is the oldest one, because a change of path could reorder messages."""
         return {outlet.region: outlet for outlet in reversed(self._outlets.values()) if outlet.region != self._name}
 
+    def _direct(self) -> dict[str, _Outlet]:
+        """The link to each other region, and to each node of this one."""
+        near = {NEAR + outlet.node: outlet for outlet in self._outlets.values() if outlet.region == self._name}
+        return self._gateways() | near
+
+    def _next_hops(self) -> dict[str, _Outlet]:
+        """The link towards each destination that is reached only through a hub or a neighbour."""
+        hubs, detours = self._hubs(), self._detours()
+        if not (hubs or detours):
+            return {}
+        direct = self._direct()
+        vias = {name.rpartition("/")[0] or NEAR + name: NEAR + via for name, via in detours.items()}
+        links = {target: direct[via] for target, via in vias.items() if via in direct} | direct
+        links = {region: links[hub] for region, hub in hubs.items() if hub in links} | links
+        return {target: outlet for target, outlet in links.items() if target not in direct}
+
     def _relay(self, messages: Sequence[Publication], region: str, hops: int) -> None:
-        """Send messages towards a region: directly if there is a link, else to its hub, which knows its topics."""
-        gateways = self._gateways()
-        if region in gateways:
-            self._send_matching(gateways[region], messages)
-        elif hops < HOPS_MAX and (hub := gateways.get(self._hubs().get(region, ""))) is not None:
+        """Send messages to a destination: directly if there is a link, else to the next hop, which knows its topics."""
+        if (outlet := self._direct().get(region)) is not None:
+            self._send_matching(outlet, messages)
+        elif hops < HOPS_MAX and (hub := self._next_hops().get(region)) is not None:
             self._send(hub, messages, region, hops + 1)
 
     def _send_matching(self, outlet: _Outlet, messages: Sequence[Publication], leader: int = 0) -> None:

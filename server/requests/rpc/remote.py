@@ -7,14 +7,15 @@ an HTTP request) is a *call*. Numbers of calls lie above those of the tick's bat
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
-from everwrite.errors import EverwriteError, WriteTimeout
+from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
@@ -28,6 +29,7 @@ from everwrite.server.replication.protocol.wire.request_kinds import (
     COMMANDS,
     HOLD,
     REGION,
+    RELAY,
     SERIAL,
     WITH_STATES,
 )
@@ -87,7 +89,8 @@ class Remote:
 
     `servers` carries out calls of other nodes, by kind: a payload, and how many seconds it may take, to an answer. An
     `EverwriteError` of theirs says that nothing was done, but for `WriteTimeout`. `choice` is told how long nodes of
-    other regions take. `watchdog` says when a stall defers timeouts.
+    other regions take. `watchdog` says when a stall defers timeouts. `detours()` gives the neighbour that relays calls
+    to each node without a usable link.
     """
 
     def __init__(
@@ -100,11 +103,12 @@ class Remote:
         watchdog: Watchdog | None = None,
         commits: CommitWaits | None = None,
         state_seconds: float = 0.0,
+        detours: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self.choice, self.watchdog = choice, watchdog or Watchdog()
         # Key states leave only once committed. Those of a request were read at most `state_seconds` before it is sent.
         self.commits, self.state_seconds = CommitWaits() if commits is None else commits, state_seconds
-        self.servers: dict[int, Server] = {}
+        self.servers: dict[int, Server] = {RELAY: self._relay}
         # Frequent calls that never wait, by kind: a payload to its answer. They need no task.
         self.instant_servers: dict[int, Callable[[bytes], bytes]] = {}
         self._batches = batches = outbound.batches
@@ -113,7 +117,7 @@ class Remote:
         self.request_base = batches.request_base
         self._frontend = frontend
         self._carrier = outbound.transport
-        self._node = node
+        self._node, self._detours = node, detours
         self._pending = PendingCalls(choice, self.watchdog)
         self._blocked: dict[tuple[int, int], int] = {}  # tokens by connection and number
         self._nursery: trio.Nursery | None = None
@@ -148,10 +152,26 @@ class Remote:
             self._send(node, forward)
 
     def _send(self, node: str, forward: Forward) -> None:
-        if node != self._node:
-            self._carrier.forward(node, forward)
-        else:
+        if node == self._node:
             self._serve(forward, partial(self._pending.answered, forward.number))
+        elif via := self._detours().get(node):
+            request = msgspec.msgpack.encode((node, forward))
+            self._carrier.forward(via, replace(forward, kind=RELAY, requests=request, flags=0))
+        else:
+            self._carrier.forward(node, forward)
+
+    async def _relay(self, payload: bytes, seconds: float) -> bytes:
+        """Make a neighbour's call, on a direct link only."""
+        node, forward = msgspec.msgpack.decode(payload, type=tuple[str, Forward])
+        done, outcome = _awaitable()
+        number = self._pending.add(node, forward.kind, len(forward.requests), seconds, done)
+        timeout_ms = max(1, int(seconds * 1000 * TARGETS_PART))
+        self._carrier.forward(node, replace(forward, number=number, timeout_ms=timeout_ms))
+        if (found := await outcome()).data is not None:
+            return found.data
+        if found.sent:
+            raise no_answer(writes=True)
+        raise Unavailable(found.refused or f"{self._node} has no link to {node}", required=1, alive=0)
 
     async def _send_committed(self, node: str, forward: Forward, awaited: Awaited, began: float) -> None:
         committed = await self.commits.committed(awaited, forward.timeout_ms / 1000)
@@ -163,16 +183,9 @@ class Remote:
 
     async def ask(self, node: str, kind: int, payload: bytes, seconds: float, **how: int) -> Outcome:
         """`call`, and wait for the outcome."""
-        over = trio.Event()
-        found: list[Outcome] = []
-
-        def done(outcome: Outcome) -> None:
-            found.append(outcome)
-            over.set()
-
+        done, outcome = _awaitable()
         self.call(node, kind, payload, seconds, done, **how)
-        await over.wait()
-        return found[0]
+        return await outcome()
 
     async def route(
         self, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float, level: Level = Level.ONE
@@ -314,6 +327,21 @@ class Remote:
             awaited = self.commits.exported(arrived_at) if forward.kind in WITH_STATES else None
             if await self.commits.committed(awaited, seconds):
                 reply.data = data
+
+
+def _awaitable() -> tuple[Callable[[Outcome], None], Callable[[], Awaitable[Outcome]]]:
+    """A callback for the outcome of a call, and a function that waits for it."""
+    over, found = trio.Event(), list[Outcome]()
+
+    def done(outcome: Outcome) -> None:
+        found.append(outcome)
+        over.set()
+
+    async def wait() -> Outcome:
+        await over.wait()
+        return found[0]
+
+    return done, wait
 
 
 def request_of(words: Sequence[bytes]) -> bytes:

@@ -74,7 +74,7 @@ class Core:
 
     def reachable(self) -> dict[str, list[str]]:
         """The reachable nodes of each other region."""
-        return self.replicator.forwards.reachable(self.membership.rings())
+        return self.replicator.reachable()
 
     def reachable_members(self) -> dict[str, list[str]]:
         """As `reachable`, without the expelled regions."""

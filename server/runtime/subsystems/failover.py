@@ -24,6 +24,7 @@ from everwrite.server.control.region_health.manual_failover import Failing
 from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
 from everwrite.server.control.region_health.rejoin import Rejoin
 from everwrite.server.control.witness.agent import WitnessAgent
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol.wire.request_kinds import HEALTH
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
@@ -121,7 +122,7 @@ class Failover:
         )
         self.witness = WitnessAgent(
             config, routing.witness, replicator, regions.configuration, regions.homes.table, self.health,
-            core.reachable_members,
+            core.reachable_members, transport.review_leases,
         )  # fmt: skip
         remote.instant_servers[HEALTH] = self.health.serve
         self.readiness = Readiness(
@@ -134,7 +135,7 @@ class Failover:
         )
         if level.within_region is not Level.ONE:
             self.readiness.add(evidence.stall_reasons)
-        replicator.leases.conditions.extend([self._may_lead, routing.fence_guard.may_lead])
+        replicator.fitness.checks.append(self._faults)
         core.healer.watchers.append(transport.review_leases)
         self.full_disks = FullDisks(store, membership, transport.local_write, transport.review_leases)
         self.failing = Failing(
@@ -163,9 +164,15 @@ class Failover:
         self.loading.update(now, closed=sync.lacks_data(now), held_anyway=self._first_settings.holds)
         return bootstrap or rejoin
 
-    def _may_lead(self) -> bool:
-        unwell = self._core.clock.write_refusal() or self._core.store.read_only_because or self.health.disk_failures()
-        bad_disk = self.health.slow_disk.declines or self._core.healer.damaged or self._core.store.disk.is_full
+    def _faults(self) -> int:
+        store = self._core.store
         # The bootstrap of a new, empty cluster is too short to be worth a handover.
-        loading = self.loading.closed and (self._core.store.user_changes > 0 or not self.loading.holds)
-        return self._node.state != "draining" and not (unwell or bad_disk or loading)
+        loading = self.loading.closed and (store.user_changes > 0 or not self.loading.holds)
+        return (
+            Fault.STOPPING.when(self._node.state == "draining")
+            | Fault.BEHIND.when(loading)
+            | Fault.CANNOT_STORE.when(store.read_only_because or self.health.disk_failures())
+            | Fault.CANNOT_COMMIT.when(self._core.clock.write_refusal())
+            | Fault.DISK_FULL.when(store.disk.is_full)
+            | Fault.BAD_DISK.when(self.health.slow_disk.declines or self._core.healer.damaged)
+        )

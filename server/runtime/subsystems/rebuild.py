@@ -20,6 +20,7 @@ from everwrite.server.common.util.accepting import serve
 from everwrite.server.control.config_sync.config_agent import newest_in
 from everwrite.server.control.healing.quarantine import Quarantine
 from everwrite.server.control.healing.rebuild_progress import RebuildProgress
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.web import Web
@@ -44,7 +45,7 @@ class RebuildGate:
         web.guard.loading = REASON if self.closed else ""
         failover.readiness.add(lambda: [REASON] if self.closed else [])
         if self.closed:
-            core.replicator.leases.conditions.insert(0, lambda: not self.closed)
+            core.replicator.fitness.checks.append(lambda: Fault.BEHIND.when(self.closed))
 
     async def run(self, sockets: list[socket.socket], tls: _Tls | None, admit: Callable[[], object]) -> None:
         """Answer the Redis listeners until the store has caught up, and then call `admit`."""

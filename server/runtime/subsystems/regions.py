@@ -247,6 +247,7 @@ class Regions:
             living=routing.coordination.living_neighbours,
             tunnelled=messaging.transport.is_tunnelled,
             witness=routing.witness,
+            faults=core.replicator.fitness.of,
         )
 
     def _takeovers(

@@ -6,6 +6,7 @@ from functools import partial
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.rings.ring_host import LocalRing
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol import effects
 from everwrite.server.replication.protocol.wire.request_kinds import HOLD, REGION
 from everwrite.server.replication.replicator.background_pace import BackgroundPace
@@ -73,6 +74,7 @@ class Routing:
             watchdog=transport.watchdog,
             commits=commits,
             state_seconds=config.request_timeout_ms / 1000,
+            detours=lambda: replicator.monitor.detours,
         )
 
         self.witness = WitnessLink()
@@ -91,6 +93,7 @@ class Routing:
         self.homes = homes = self._homes(messaging, redis.home_table)
         self.generations = Generations(homes.table)
         self.fence_guard = FenceGuard(store, self.coordination, homes, self.generations)
+        replicator.fitness.checks.append(lambda: Fault.BEHIND.when(not self.fence_guard.may_lead()))
         tunnelled = transport.is_tunnelled
 
         def directly_reachable() -> dict[str, list[str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.runtime.subsystems.core import Core
@@ -56,6 +57,6 @@ def assemble_search(
     redis.control.add(search.handlers)
     redis.control.info_fields["modules"].append(search.info_fields)
     scattering.sweeps.after_flush.append(search.drop_flushed)
-    core.replicator.leases.conditions.append(search.warm_up.may_lead)
+    core.replicator.fitness.checks.append(lambda: Fault.INDEXES.when(search.warm_up.defers))
     regions.residency.shredding.followers.append(search.forget)
     return search

@@ -29,11 +29,7 @@ class WarmUp:
     def __init__(self, host: SearchHost, is_building: Callable[[], bool]) -> None:
         self._host, self._is_building = host, is_building
         self.is_over = False
-        self._defers = is_building()
-
-    def may_lead(self) -> bool:
-        """A condition of `Leases`."""
-        return not self._defers
+        self.defers = is_building()  # it is less fit to lead
 
     def ready_reasons(self) -> list[str]:
         """Call it only if the node has no other reason to be unready."""
@@ -54,8 +50,8 @@ class WarmUp:
         self._defer(False)
 
     def _defer(self, defers: bool) -> None:
-        if (defers := defers and not self.is_over) != self._defers:
-            self._defers = defers
+        if (defers := defers and not self.is_over) != self.defers:
+            self.defers = defers
             self._host.review_leases()
 
     async def _has_substitute(self) -> bool:

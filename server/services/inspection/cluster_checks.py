@@ -194,13 +194,38 @@ def links(status: Any) -> Iterator[Finding]:
                 advice = _LINK_ADVICE.get(link.get("error_cause", "").removeprefix("peer_"), "").format(target)
             cause = f"replication from {source} to {target} is interrupted{error and f': {error}'}"
             yield Finding(cause, advice, one=source, other=target)
-    running = {f"{node['region']}/{node['node']}" for node in status["nodes"] if node["reachable"]}
-    for node in status["nodes"]:
-        if authors := ", ".join(each for each in node.get("missing_links", ()) if each in running):
-            name = f"{node['region']}/{node['node']}"
-            error, advice = _refusal_between(status, [name], authors.split(", "))
-            cause = f"node {name} has no link to {authors}{error and f': {error}'}"
-            yield Finding(cause, advice, one=name, other=authors)
+    yield from _node_links(status)
+
+
+def _node_links(status: Any) -> Iterator[Finding]:
+    """The lost links between running nodes, each under the end that has lost more."""
+    running = {f"{node['region']}/{node['node']}": node for node in status["nodes"] if node["reachable"]}
+    interrupted = {(link["from"], link["to"]) for link in status["links"] if not link["connected"]}
+    lost: dict[str, set[str]] = {name: set() for name in running}
+    for name, node in running.items():
+        for other in running.keys() & node["missing_links"]:
+            if (running[other]["region"], node["region"]) not in interrupted:
+                lost[name].add(other)
+                lost[other].add(name)
+    for name in sorted(lost, key=lambda name: (-len(lost[name]), not running[name]["missing_links"], name)):
+        if others := sorted(lost[name]):
+            for other in others:
+                lost[other].discard(name)
+            error, advice = _refusal_between(status, [name], others)
+            effects = _link_effects(status, running[name], [running[other] for other in others])
+            cause = f"node {name} has no link to {', '.join(others)}{error and f' ({error})'}: {effects}"
+            yield Finding(cause, advice, one=name, other=", ".join(others))
+
+
+def _link_effects(status: Any, node: Any, others: list[Any]) -> str:
+    totals = {each["region"]: each["ring"]["partitions"] for each in status["regions"] if each["ring"]}
+    is_sharded = any(each["partitions"] != totals.get(each["region"]) for each in (node, *others))
+    effects = ["writes between them may arrive late" if is_sharded else "writes replicate through other nodes"]
+    if vias := sorted({*node["detours"].values()}):
+        effects.append(f"its requests go through {', '.join(vias)}")
+    if any(fault.startswith("no_") for fault in node["faults"]):
+        effects.append("it leads only if no node is fitter")
+    return "; ".join(effects)
 
 
 def configuration(status: Any) -> Iterator[Finding]:

@@ -167,6 +167,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     lost_writes: list[str] = []
     missing_writes: list[str] = []
     missing_links: list[str] = []  # as REGION/NODE
+    detours: dict[str, str] = {}  # by REGION/NODE, the neighbour through which its requests go
+    faults: list[str] = []  # why it is less fit to lead; see `Fault`
     refusals: dict[str, Refusal] = {}  # by REGION/NODE, the peers that it refuses or that refuse it
     operations: list[LongOperation] | None = None  # None: its release lists none
     witness: WitnessView | None = None
@@ -252,19 +254,26 @@ def _witness(reports: Mapping[str, NodeReport | str]) -> dict[str, Any] | None:
 
 
 def _link(reports: Sequence[NodeReport], target: str) -> Link:
-    """A region's link is as good as the worst link of its data nodes."""
-    links = [report.links.get(target, Link()) for report in reports if "data" in report.roles]
+    """A region's link lags as its worst data node does. It is connected if each has a link, or a neighbour's."""
+    reports = [report for report in reports if "data" in report.roles]
+    links = [report.links.get(target, Link()) for report in reports]
+    direct = [link for link, report in zip(links, reports, strict=True) if not _is_relayed(report, target)]
     seconds = [link.lag_seconds for link in links if link.lag_seconds is not None]
     changes = [link.lag_changes for link in links if link.lag_changes is not None]
-    failed = next((link for link in links if link.error), Link())
+    failed = next((link for link in direct if link.error), Link())
     return Link(
-        connected=bool(links) and all(link.connected for link in links),
+        connected=bool(direct) and all(link.connected for link in direct),
         via=next((link.via for link in links if link.via), None),
         lag_seconds=max(seconds, default=None),
         lag_changes=sum(changes) if changes else None,
         error_cause=failed.error_cause,
         error=failed.error,
     )
+
+
+def _is_relayed(report: NodeReport, target: str) -> bool:
+    holds_all = report.ring is not None and report.partitions == report.ring.partitions
+    return holds_all and any(name.startswith(f"{target}/") for name in report.detours)
 
 
 def refusal_of(name: str, reports: Mapping[str, NodeReport | str]) -> Refusal | None:

@@ -24,6 +24,7 @@ from everwrite.server.common.settings.version import RELEASE, software_version
 from everwrite.server.control.operations.registry import Operations, merged
 from everwrite.server.control.operations.resumption import COORDINATING
 from everwrite.server.control.operations.runner import LongOperation
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.wire.request_kinds import INSPECT
 from everwrite.server.requests.rpc.remote import request_of
@@ -465,7 +466,12 @@ class Inspector:
             failover_problems=node.home_leases.problems(),
             lost_writes=node.lost_writes.problems(),
             missing_writes=node.replicator.filling.problems(),
-            missing_links=node.replicator.membership.missing_links(),
+            missing_links=sorted({*node.replicator.membership.missing_links(), *node.replicator.monitor.lost()}),
+            detours={
+                name if "/" in name else f"{node.config.region}/{name}": via
+                for name, via in node.replicator.monitor.detours.items()
+            },
+            faults=[str(each.name).lower() for each in Fault(node.replicator.fitness.own)],
             refusals={
                 f"{peer.region}/{peer.node or peer.address}": refusal
                 for peer in node.replicator.peers

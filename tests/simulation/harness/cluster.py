@@ -58,7 +58,6 @@ class ClusterPath(RequestPath):
         checks[:] = [partial(self._check_hello, check) for check in checks]
         watchers = core.replicator.peers.connection_watchers
         watchers[:] = [partial(self._world.after, 0.0, self.run, each) for each in watchers]
-        core.replicator.leases.conditions.append(routing.fence_guard.may_lead)
         routing.serial._chance = self.regions.convergence._chance = random.random
         routing.across._dispute_ms = node.scenario.dispute_ms
         routing.coordination.gate.open = True

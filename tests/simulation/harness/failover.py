@@ -46,8 +46,6 @@ class FailoverPath(ClusterPath):
         multi_node, files = super()._assemble_regions(core, messaging), self._node.files
         core.clock = SimpleNamespace(health_reasons=list, ready_reasons=list, write_refusal=str)
         core.healer.watchers, core.healer.damaged = [], False
-        # The server's assembly adds this condition.
-        core.replicator.leases.conditions.remove(self.routing.fence_guard.may_lead)
         with (
             patch.object(failover, "RingFile", lambda _folder, name: files[name]),
             patch.object(failover, "Failing"),  # an operator's failover, which keeps real files

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.digest import partition_of
 from everwrite.server.common.placement.plan import Change
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol.effects import Effect, LeadersChanged
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -100,7 +101,7 @@ class LeaseNode(ShardNode):
         super().begin()
         self.draining = False
         self.scenario.judge.leaders_changed(self, LeadersChanged())
-        self.replicator.leases.conditions.append(lambda: self.willing and not self.draining)
+        self.replicator.fitness.checks.append(lambda: Fault.STOPPING.when(self.draining or not self.willing))
 
     def told(self, effect: Effect) -> None:
         super().told(effect)

@@ -19,6 +19,7 @@ from everwrite.server.control.healing.closed_store import ASK_AGAIN_SECONDS
 from everwrite.server.control.healing.quarantine import needs_new_store
 from everwrite.server.control.healing.rebuild_progress import RebuildProgress
 from everwrite.server.control.healing.scrubber import heal_state_files
+from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol.effects import SendFrame
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.ring.ring_setup import check_ring_file
@@ -114,7 +115,7 @@ class StorageNode(LeaseNode):
         self.keep_notes = lambda _rule, notes: self.journal.extend(notes)
         self.world.count("damaged tails", self.store.damaged_origin == self.store.origin - 1)
         if self.rebuilding:
-            self.replicator.leases.conditions.append(lambda: not self.rebuilding)
+            self.replicator.fitness.checks.append(lambda: Fault.BEHIND.when(self.rebuilding))
             progress = RebuildProgress(self.store.database, self.replicator, lambda: False)
             self.later(POLL_SECONDS, partial(self._follow_rebuild, progress))
 

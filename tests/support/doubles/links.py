@@ -18,13 +18,17 @@ class Links:
     `asked` are the nodes that got one, `answers` what this node answers itself, and why it refuses.
     """
 
-    def __init__(self, reply: Callable[[str, Forward], ForwardAnswered | ForwardLost | None], host: Any = None) -> None:
+    def __init__(
+        self, reply: Callable[[str, Forward], ForwardAnswered | ForwardLost | None], host: Any = None, detours: Any = ()
+    ) -> None:
         self.asked: list[str] = []
         self.answers: list[tuple[bytes, str]] = []
         self._reply = reply
         outbound = host.use_transport(self) if host else Outbound(self)
         outbound.members.set_names(tuple("012"))
-        self.remote = Remote(host and host.frontend, outbound, node="here", choice=NodeChoice(dict))
+        self.remote = Remote(
+            host and host.frontend, outbound, node="here", choice=NodeChoice(dict), detours=lambda: dict(detours)
+        )
 
     def local_write(self, *_: object) -> None:
         pass

@@ -38,6 +38,8 @@ __all__ = [
     "KeyState",
     "LeaseGrant",
     "LeaseRequest",
+    "LinkNews",
+    "LinkReport",
     "Message",
     "Monitor",
     "PartsTaken",
@@ -513,7 +515,7 @@ class RouteCounts(msgspec.Struct, array_like=True, frozen=True, tag=57):
 
     region: str
     hops: Unsigned
-    counts: list[tuple[Annotated[int, msgspec.Meta(ge=0, le=2)], bytes, Unsigned]]
+    counts: list[tuple[Annotated[int, msgspec.Meta(ge=0, le=3)], bytes, Unsigned]]
 
 
 class Backfill(msgspec.Struct, array_like=True, frozen=True, tag=35):
@@ -637,6 +639,31 @@ class VersionNews(msgspec.Struct, array_like=True, frozen=True, tag=61):
     version: Version
 
 
+Places = Annotated[tuple[tuple[Name, Name], ...], msgspec.Meta(max_length=512)]
+
+
+class LinkReport(msgspec.Struct, array_like=True, frozen=True):
+    """What a node tells all others of itself; see replicator/topology/link_monitor.py. Peers are (region, node).
+
+    `faults`: see leadership/fitness.py. `lost`: the peers that do not answer it. `linked`: those that do, in regions
+    with which its own has lost a link. `held_down`: those whose gateway it should not become yet.
+    """
+
+    region: Name
+    node: Name
+    version: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+    faults: Unsigned = 0
+    lost: Places = ()
+    linked: Places = ()
+    held_down: Places = ()
+
+
+class LinkNews(msgspec.Struct, array_like=True, frozen=True, tag=63):
+    """Reports that the peer may lack. Only sent to a peer of release 0.7 or later."""
+
+    reports: list[LinkReport]
+
+
 Message = (
     Hello
     | Batch
@@ -683,6 +710,7 @@ Message = (
     | ResidencyNews
     | VersionNews
     | PartsTaken
+    | LinkNews
 )
 
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what

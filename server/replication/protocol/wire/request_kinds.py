@@ -38,6 +38,7 @@ __all__ = [
     "POSITIONS",
     "PROVE",
     "REGION",
+    "RELAY",
     "REPLIES",
     "RETIRE",
     "RIGHTS",
@@ -81,6 +82,8 @@ DATABASE_SCOPE: Final = 30
 LOST_WRITES: Final = 31
 # The link takes no more requests. It is answered by the link itself, and no `Hello` lists it.
 RETIRE: Final = 32
+# A request for a node that its sender has no link to.
+RELAY: Final = 33
 # Their requests or replies may have key states.
 WITH_STATES: Final = frozenset((SESSION, REGION, HOLD, SERIAL, ACCEPTOR, FETCH, HOME, HOME_PIPELINE))
 
@@ -102,9 +105,10 @@ KINDS: Final = ACROSS | {
     CURSOR,
     KEY_COUNT,
     REPLIES,
+    RELAY,
 }
 # What a `Hello` tells of them.
-ANSWERED: Final = bitmap_of(KINDS, 32)
+ANSWERED: Final = bitmap_of(KINDS, max(KINDS) + 1)
 
 
 def answers(hello: Hello, kind: int) -> bool:

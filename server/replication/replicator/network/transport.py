@@ -235,7 +235,7 @@ class Transport:
         self.perform(self.replicator.part_changed(trio.current_time()))
 
     def review_leases(self) -> None:
-        """One of `Leases.conditions` may have changed."""
+        """One of `Fitness.checks` may have a new result."""
         self.replicator.leases.wake(trio.current_time())
         self.perform(self.replicator.part_changed(trio.current_time()))
 

@@ -13,9 +13,10 @@ from typing import Final
 
 from everwrite.api.database import Database
 from everwrite.errors import PeerError
+from everwrite.server.common.placement.link_graph import LinkGraph, Place, gateway_of
 from everwrite.server.common.placement.region_paths import MESH, Paths, Topology
 from everwrite.server.common.placement.ring import Ring, bitmap_of, partitions_in
-from everwrite.server.common.placement.topology import Place, Selection, TopologyView, gateway_of
+from everwrite.server.common.placement.topology import Selection, TopologyView
 from everwrite.server.replication.protocol.identity.expulsions import (
     expelled_stores,
     places_of_stores,
@@ -75,6 +76,7 @@ class Gateways:
         self._unmet: frozenset[tuple[str, str]] = frozenset()
         self._reporter = reporter
         self._region = region
+        self.graph = LinkGraph()  # takes effect with the next `look` that is stirred
         self._named: frozenset[int] = frozenset()
         self._names: dict[int, Place] = {}
         self._view = TopologyView(self._own, store.store_id, frozenset({self._own.node}), {}, self.whole)
@@ -214,7 +216,7 @@ class Gateways:
         if made_of != self._made_of:
             self._made_of, places = made_of, {**self._names, **self._told(), before.own_store: self._own}
         paths = self._paths()
-        view = TopologyView(self._own, before.own_store, alive, places, self.whole, paths, brought)
+        view = TopologyView(self._own, before.own_store, alive, places, self.whole, paths, brought, self.graph)
         if view == before and there == self._there:
             return False
         self._view, self._there = view, there
@@ -383,7 +385,7 @@ class Gateways:
         each; None where each takes it itself."""
         if peer.region == self._own.region or peer.node is None or len(self._there) < 2:
             return None
-        gateway = gateway_of(Place(peer.region, peer.node), self._there)
+        gateway = self._view.graph.gateway(Place(peer.region, peer.node), self._own.region, self._there)
         # What this node has lost of its own log only the peer itself gives back.
         return None if gateway != self._own.node and self._owes(peer) else gateway
 

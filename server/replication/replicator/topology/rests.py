@@ -27,6 +27,7 @@ class Rests:
         self.agreed: dict[int, float] = {}
         self._store, self._region = store, region
         self._allowed: dict[tuple[str, str], int] = {}  # the rest on idle links in milliseconds, by (region, node)
+        self._suspended: Collection[str] = set()  # regions
         self._least = 0  # the rest on all links in milliseconds; 0 unless nodes are overloaded
         self._ours: dict[int, int] = {}  # this node's last offer in milliseconds, by connection
         self._theirs: dict[int, int] = {}  # the peer's
@@ -37,6 +38,11 @@ class Rests:
         allowed = {name: int(seconds * 1000) for name in nodes if name[0] != self._region}
         self.changed |= (allowed, int(least * 1000)) != (self._allowed, self._least)
         self._allowed, self._least = allowed, int(least * 1000)
+
+    def suspend(self, regions: Collection[str]) -> None:
+        """Offer no rests on idle links with these regions, where other links are lost."""
+        self.changed |= regions != self._suspended
+        self._suspended = regions
 
     def is_overloaded(self) -> bool:
         """Whether busy links are offered rests too, as they are while most nodes are short of CPU time."""
@@ -91,7 +97,9 @@ class Rests:
 
     def _allowance(self, link: Receiver | Sender) -> int:
         identity = link.session.identity
-        return 0 if identity is None else self._allowed.get((identity.region, identity.node), 0)
+        if identity is None or identity.region in self._suspended:
+            return 0
+        return self._allowed.get((identity.region, identity.node), 0)
 
     def _agree(self, connection: int) -> bool:
         """Set the agreed rest to the smaller offer. Returns whether it has become shorter."""

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everwrite.server.common.placement.topology import Place, Stalls, TopologyView, gateway_of
+from everwrite.server.common.placement.link_graph import LinkGraph, Place, gateway_of
+from everwrite.server.common.placement.topology import Stalls, TopologyView
 
 REGIONS = ("us", "eu", "ap")
 Cluster = dict[Place, int]  # each node's store id
@@ -193,3 +194,24 @@ def test_a_peer_that_is_told_to_be_level_in_between_begins_anew() -> None:
     assert stalls.look(5.0, {1: 20}, {1: 30}) == set()
     assert stalls.look(9.9, {1: 20}, {1: 30}) == set()
     assert stalls.look(10.0, {1: 20}, {1: 30}) == {1}
+
+
+@given(clusters(), st.data())
+def test_every_log_reaches_every_node_around_the_lost_links_of_one(cluster, data):
+    node = data.draw(st.sampled_from(sorted(cluster)))
+    near = [place for place in cluster if place.region == node.region and place != node]
+    far = [place for place in cluster if place.region != node.region]
+    ends = data.draw(st.sets(st.sampled_from(far))) if near else set()
+    if len(near) > 1 and not ends:
+        ends = {data.draw(st.sampled_from(near))}
+    regions = {end.region for end in ends if ends >= {place for place in far if place.region == end.region}}
+    graph = LinkGraph(
+        frozenset(link for end in ends for link in ((node, end), (end, node))),
+        cut_off=frozenset((node, region) for region in regions - {node.region}),
+    )
+    views = {
+        own: view(cluster, own, {place for place in cluster if not graph.is_lost(own, place)})._replace(graph=graph)
+        for own in cluster
+    }
+    edges = [edge for edge in links(cluster, views) if not graph.is_lost(*edge[:2])]
+    assert all(reached(store, place, edges) == set(cluster) for place, store in cluster.items())

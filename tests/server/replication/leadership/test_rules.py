@@ -133,11 +133,11 @@ def test_partitions_that_enter_a_replica_set_go_to_its_leader(incumbent: str) ->
         for other in "abc":
             election.heard(0.0, other, sets.all)
         election.note_leaders(sets, {incumbent: sets.all & ~arrived})
-        election.stand(0.0, sets, arrived, "abc", willing=True)
+        election.stand(0.0, sets, arrived, "abc")
         assert election.standing == (arrived if node == incumbent else 0)
         led = sets.all & ~arrived if node == incumbent else arrived
         election.note_leaders(sets, {incumbent: sets.all & ~arrived, node: led})
-        assert election.to_hand_over(0.0, sets, led, "abc", willing=True) == (0 if node == incumbent else arrived)
+        assert election.to_hand_over(0.0, sets, led, "abc") == (0 if node == incumbent else arrived)
 
 
 def test_a_new_leader_does_not_hand_back_at_once() -> None:
@@ -148,5 +148,5 @@ def test_a_new_leader_does_not_hand_back_at_once() -> None:
     election.won(5.0)
     for now in (tick / 2 for tick in range(20)):
         election.heard(now, preferred, sets.all)
-        handed[now] = election.to_hand_over(now, sets, group.partitions, [preferred], willing=True)
+        handed[now] = election.to_hand_over(now, sets, group.partitions, [preferred])
     assert (handed[5.0], handed[6.5], handed[7.0]) == (0, 0, group.partitions)

@@ -61,6 +61,7 @@ class Node:
         self.leases = LeaseAgent(
             store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
             living=coordination.living_neighbours, tunnelled=lambda _region: False, witness=self.witness,
+            faults=lambda _node: 0,
         )  # fmt: skip
         self.mover = Mover(store, self.homes, node=name, electorate=self.leases.electorate, check_change=AsyncMock())
 

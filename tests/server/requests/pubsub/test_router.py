@@ -29,7 +29,9 @@ class Node(replication.Node):
     def boot(self) -> None:
         super().boot()
         self.heard: list[Publication] = []
-        self.router = Router(self.identity.region, self.replicator.hubs)
+        self.router = Router(
+            self.identity.region, self.replicator.hubs, detours=lambda: self.replicator.monitor.detours
+        )
         self.replicator.pubsub = self.router
 
     def perform(self, effects: list[Effect]) -> None:
@@ -254,3 +256,33 @@ def test_counts_and_uses_pass_through_hubs(topology, names, chain):
     last.boot()
     last.subscribe(CHANNEL, b"c")
     network.run_until(lambda: counted_elsewhere(first) == 1)
+
+
+@pytest.mark.parametrize("lost", ["uplink", "neighbour"])
+def test_each_message_arrives_once_around_lost_links(lost):
+    network = regions_of(3, ("us", "eu"))
+    nodes = [*network.nodes.values()]
+    near, far = ([node for node in nodes if node.identity.region == region] for region in ("us", "eu"))
+    others = far if lost == "uplink" else near[1:2]
+    for node in nodes:
+        node.subscribe(CHANNEL, node.name.encode())
+
+    def exchange():
+        network.run(12)
+        for node in nodes:
+            node.heard.clear()
+            counts = (node.router.region, *node.router.elsewhere)
+            assert [sum(each.receivers(CHANNEL, other.name.encode()) for each in counts) for other in nodes] == [1] * 6
+        for node in nodes:
+            node.publish(*((CHANNEL, other.name.encode(), node.name.encode()) for other in nodes))
+        network.run(0.5)
+        for node in nodes:
+            heard = [payload for _, channel, payload in node.heard if channel == node.name.encode()]
+            assert sorted(heard) == sorted(other.name.encode() for other in nodes if other is not node)
+
+    for other in others:
+        network.cut(near[0].name, other.name)
+    exchange()
+    for other in others:
+        network.heal(near[0].name, other.name)
+    exchange()

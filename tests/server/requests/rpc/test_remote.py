@@ -16,11 +16,11 @@ import trio.testing
 from everwrite.errors import CorruptionError, EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
-from everwrite.server.replication.protocol.wire.messages import Forward
+from everwrite.server.replication.protocol.wire.messages import Forward, Forwarded
 from everwrite.server.replication.protocol.wire.request_kinds import HOME, OPERATE
 from everwrite.server.requests.quorum.serial import Serial
 from everwrite.server.requests.rpc.region_calls import Reach
-from everwrite.server.requests.rpc.rpc import no_answer
+from everwrite.server.requests.rpc.rpc import Outcome, no_answer
 from tests.support.doubles.leased import Leased
 from tests.support.doubles.links import Links
 from tests.support.doubles.quorum_peers import run_in_virtual_time
@@ -135,3 +135,25 @@ async def test_damage_after_a_write_at_serial_has_begun_leaves_its_outcome_unkno
         with pytest.raises(WriteTimeout):
             await serial.operate([b"INCR", b"k"], 60.0, 3)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("effect", "outcome"),
+    [
+        (lambda number: ForwardAnswered(0, Forwarded(number, b"done", False)), Outcome(b"done")),
+        (lambda number: ForwardAnswered(0, Forwarded(number, b"", False, "no")), Outcome(None, "no", sent=False)),
+        (lambda number: ForwardLost(number, sent=False), Outcome(None, "here has no link to eu/a", sent=False)),
+        (lambda number: ForwardLost(number, sent=True), Outcome(None, sent=True)),
+    ],
+)
+@pytest.mark.trio
+async def test_a_call_on_a_detour_has_the_outcome_of_its_last_hop(effect, outcome):
+    relay = Links(lambda _node, forward: effect(forward.number), detours={"eu/a": "third"})
+    sender = Links(lambda _node, forward: relay.remote.handle(ForwardReceived(0, forward)), detours={"eu/a": "relay"})
+    relay.answer = lambda _link, *answer: sender.remote.handle(ForwardAnswered(0, Forwarded(*answer)))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(relay.remote.run)
+        await trio.testing.wait_all_tasks_blocked()
+        assert await sender.remote.ask("eu/a", HOME, b"write", 60) == outcome
+        nursery.cancel_scope.cancel()
+    assert (sender.asked, relay.asked) == (["relay"], ["eu/a"])

@@ -166,8 +166,24 @@ def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
 
 def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run):
     code, out, _ = run([cluster(replace(WELL, missing_links=["eu/eu-0", "eu/eu-1"]))], "--wait=0")
-    assert (code, out.splitlines()[-1].partition(". Next")[0]) == (1, "node us/us-0 has no link to eu/eu-0")
+    assert (code, out.splitlines()[-1].partition(":")[0]) == (1, "node us/us-0 has no link to eu/eu-0")
     assert run([cluster(replace(WELL, missing_links=["eu/eu-1"]))], "--wait=0")[0] == 0
+
+
+def test_a_node_without_an_uplink_is_named_once_with_the_effects(run):
+    far = replace(WELL, missing_links=["us/us-0"])
+    cut = replace(
+        WELL, missing_links=["eu/eu-0", "eu/eu-1"], detours={"eu/eu-0": "us-1"}, faults=["no_region"],
+        links={"eu": Link(connected=False, lag_seconds=1.0, lag_changes=2, error="silent")},
+    )  # fmt: skip
+    health = [{"region": region, "state": "healthy"} for region in ("eu", "us")]
+    summary = summarize(health, {"eu/eu-0": far, "eu/eu-1": far, "us/us-0": cut, "us/us-1": WELL}, {})
+    code, out, _ = run([cluster() | summary], "--wait=0")
+    assert code == 1
+    assert out.rpartition("\n\n")[2].strip() == (
+        "node us/us-0 has no link to eu/eu-0, eu/eu-1: writes replicate through other nodes; its requests go through "
+        "us-1; it leads only if no node is fitter. Next: restore the network path between us/us-0 and eu/eu-0, eu/eu-1"
+    )
 
 
 BUSY, STARVED = Margins(loop_running=0.95), Margins(loop_running=0.2, loop_waiting=0.75)

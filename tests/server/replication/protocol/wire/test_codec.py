@@ -34,6 +34,8 @@ from everwrite.server.replication.protocol.wire.messages import (
     KeyState,
     LeaseGrant,
     LeaseRequest,
+    LinkNews,
+    LinkReport,
     Message,
     Monitor,
     PartsTaken,
@@ -291,6 +293,7 @@ EXAMPLES: list[Message] = [
     Monitor(),
     VersionNews(Version(Release(0, 5), Basis.FINALIZED)),
     ResidencyNews(b"\x01\x02"),
+    LinkNews([LinkReport("us", "us-0", 7, 1024, (("eu", "eu-1"),))]),
     Refetch(b"\x02a", b"\x02b", b"\x05", b""),
     Refetched(False, b"\x01\x02", b"\x05", {65537: 9}),
 ]

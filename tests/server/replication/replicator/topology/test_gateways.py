@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 import pytest
 
-from everwrite.server.common.placement.topology import Place, gateway_of
+from everwrite.server.common.placement.link_graph import Place, gateway_of
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire import codec

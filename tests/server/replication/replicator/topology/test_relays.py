@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from everwrite.errors import CorruptionError
-from everwrite.server.common.placement.topology import Place, gateway_of
+from everwrite.server.common.placement.link_graph import Place, gateway_of
 from everwrite.server.replication.protocol.effects import SendFrame
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Relayed, Route, Taken
