@@ -82,8 +82,9 @@ class LinkReports:
             known[place] = max(report.version, known.get(place, 0))
         while len(self.by_place) > 2 * PEERS_MAX:
             oldest = min(self.by_place.keys() - {self._own}, key=lambda place: self.by_place[place].version)
-            for table in (self.by_place, *self._known.values()):
-                table.pop(oldest, None)
+            del self.by_place[oldest]
+            for versions in self._known.values():
+                versions.pop(oldest, None)
         if is_news:
             self._schedule(now)
         return is_news

@@ -153,7 +153,7 @@ def quorum_read(size: int) -> Bank:
     reader = next(node for node in bank.of("b") if node is not gateway)
     bank.cut(gateway.name, reader.name)
     bank.all[0].transfer(b"x", b"y", 10)
-    bank.run(1.0)
+    bank.run(0.3)  # before the log is rerouted
     token = reader.ask([b"x"], 1, 2.0)
     bank.run_until(lambda: token in reader.answered)
     assert (reader.answered[token], reader.balances()) == (1, [-10, 10, 0, 0])

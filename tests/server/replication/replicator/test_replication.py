@@ -510,7 +510,9 @@ TRANSCRIPT = """
 us>eu Hello us/us-0 applied=1
 eu>us Hello eu/eu-0 applied=1
 eu>us Batch 1 changes=1
+eu>us LinkNews
 eu>us Batch 2 changes=1
+us>eu LinkNews
 us>eu Ack 1 applied=2
 us>eu Ack 2 applied=1
 us writes key

@@ -19,6 +19,7 @@ from everwrite.server.replication.protocol.wire.messages import (
     Heartbeat,
     Hello,
     KeyState,
+    LinkNews,
     Message,
     Pull,
     Resync,
@@ -288,7 +289,7 @@ def test_a_wrong_message_from_a_receiver_ends_the_connection(said: list[Message]
     us = network.add("us", [])
     us.set(b"key", b"value")
     peer = Impostor(network, us)
-    assert [type(message) for message in peer.greet()] == [Hello, Batch]
+    assert [type(message) for message in peer.greet()] == [Hello, Batch, LinkNews]
     answer = peer.say(*said)[-1]
     assert isinstance(answer, Goodbye)
     assert text in answer.message

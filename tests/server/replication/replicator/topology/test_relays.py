@@ -120,7 +120,7 @@ def test_a_gateway_that_does_not_reach_the_author_is_got_round() -> None:
     written |= write(network, author, 10, b"still cut")
     assert network.run_until(there) < 0.5
     network.heal(author.name, first.name)
-    network.run_until(lambda: exact(network, written), seconds=20.0)
+    network.run_until(lambda: exact(network, written) and not first.replicator.monitor.graph.lost, seconds=20.0)
     written |= write(network, author, 10, b"healed", 0.2)
     before = crossings(network, author, "us")
     written |= write(network, author, 10, b"once")
