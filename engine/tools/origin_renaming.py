@@ -1,6 +1,6 @@
-"""Renames the origins that a rolled-back node shares with runs that it has forgotten, so that its writes replicate.
+"""Renames the origins that a rolled-back node shares with runs that it has forgotten, so that both runs replicate.
 
-The node finds such a clash before it has sent any of these writes, and notes the replacements in its store.
+Each node that holds the later run notes the replacements in its store when it finds such a clash.
 docs/internals/formats/identity.md has the rules.
 """
 
@@ -29,13 +29,18 @@ def open_renamed(open_node: Callable[[], Database], open_offline: Callable[[], D
     store.close()
     with open_offline() as store:
         new_origins = _pending(store)
-        first, applied = min(new_origins), store.applied_dict()
-        earlier = [applied[origin] for origin in applied if origin >> 16 == store.store_id and origin < first]
-        restamper = Restamper(store, max(earlier, default=0))
+        restamper = Restamper(store, min(_begun(store, origin) for origin in new_origins))
         restamper.rename(new_origins)
         restamper.commit()
         restamper.discard_old()
     return open_node()
+
+
+def _begun(store: Database, origin: int) -> int:
+    """A timestamp before the origin's first write. It is at least 1, or `Restamper` would take `True` for one."""
+    entry = store.system_get(b"origin/%016x" % origin)
+    begun: int = 1 if entry is None else msgpack.unpackb(entry).get("begun", 1)
+    return begun
 
 
 def _pending(store: Database) -> dict[int, int]:

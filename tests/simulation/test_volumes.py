@@ -13,6 +13,7 @@ from everwrite.server.common.placement.plan import Change
 from everwrite.server.replication.leadership.exported_logs import PATIENCE_SECONDS
 from everwrite.server.replication.leadership.replica_sets import encode_mask
 from everwrite.server.replication.protocol.wire.messages import Commits, Seal, Tenure, TenureNews
+from tests.reference.replica import Observer
 from tests.simulation.harness.disks import DATA
 from tests.simulation.harness.runner import run_covering, run_seeds
 from tests.simulation.scenarios.lease_region import KEY, Region
@@ -32,6 +33,7 @@ from tests.support.sampling import seed_range
 pytestmark = pytest.mark.slow
 SHAPES = pytest.mark.parametrize("members", [3, pytest.param(4, marks=pytest.mark.soak)])
 ROLES = pytest.mark.parametrize("role", ["leader", "follower"])
+SEEDS = pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
 COPIES = pytest.mark.parametrize("kind", ["copy", "backup"])
 
 
@@ -375,6 +377,122 @@ def test_a_rollback_that_repeats_a_forgotten_origin_loses_no_write(role, restart
         assert {each.store.get(key) for key in (b"forgotten", *later)} == {b"kept"}
         assert each.store.database.counter(b"count").value == 2 + restarts
     assert_intact(region, 2)
+
+
+def start_beside(region, node, witnesses):
+    """Start a node in a fixed slot, and cut it and its `witnesses` off from the others. Returns its origin."""
+    with isolated(node), patch("everwrite.replica.identity.start_slot", return_value=9):
+        node.start()
+    for one in (node, *witnesses):
+        for other in {*node.peers} - {*witnesses}:
+            region.network.cut(one, other)
+    return node.store.origin
+
+
+def heal(region):
+    for one in region.scenario.nodes:
+        for other in one.peers:
+            region.network.heal(one, other)
+
+
+def run_beside(region, node, witnesses, key):
+    start_beside(region, node, witnesses)
+    node.store.database[key] = b"kept"
+    node.store.database.counter(b"count").increment(1)
+    node.store.database.set(b"set").add(key)
+    region.wait(6.0)
+    assert [each.store.get(key) for each in witnesses] == [b"kept"] * len(witnesses)
+    return node.store.origin
+
+
+def clash_behind_a_partition(region, node, earlier, later):
+    """Give two runs of `node` the same origin, and each of them to other peers."""
+    node.end("stop")
+    files = node.disk.files.copy()
+    forgotten = run_beside(region, node, earlier, b"forgotten")
+    node.crash()
+    put_back(node, files)
+    assert run_beside(region, node, later, b"later") == forgotten
+
+
+def assert_both_runs_survive(region, nodes):
+    heal(region)
+    region.wait(25.0)
+    for each in nodes:
+        database = each.store.database
+        assert (database.get(b"forgotten"), database.get(b"later")) == (b"kept", b"kept")
+        assert (database.counter(b"count").value, {*database.set(b"set")}) == (2, {b"forgotten", b"later"})
+
+
+@ROLES
+@pytest.mark.parametrize("author_returns", [True, False])
+def test_a_repeated_origin_that_a_peer_has_taken_loses_no_write(role, author_returns):
+    region, first, second, third = started()
+    node, other = (first, second) if role == "leader" else (second, first)
+    clash_behind_a_partition(region, node, [other], [third])
+    assert region.incr(region.leader) == 2
+    if not author_returns:
+        node.crash()
+    assert_both_runs_survive(region, [other, third])
+    if not author_returns:
+        node.start()
+    assert_both_runs_survive(region, region.nodes)
+    assert_intact(region, 2)
+
+
+@SEEDS
+@pytest.mark.parametrize("holders", [1, 2])
+def test_a_region_renames_an_origin_that_another_region_knows_from_a_forgotten_run(holders, seed):
+    region = Region(3, seed=seed, scenario_type=VolumeTransactionScenario)
+    node, *neighbours = region.nodes
+    clash_behind_a_partition(region, node, region.scenario.far, neighbours[:holders])
+    assert_both_runs_survive(region, region.scenario.nodes)
+
+
+@SEEDS
+def test_a_node_that_has_neither_run_of_an_origin_does_not_mix_them(seed):
+    region = Region(5, 5, seed=seed, scenario_type=VolumeScenario)
+    node, earlier, later, *absent = region.nodes
+    clash_behind_a_partition(region, node, [earlier], [later])
+    for one in absent:
+        for other in one.peers:
+            region.network.heal(one, other)
+    region.wait(15.0)
+    assert_both_runs_survive(region, region.nodes)
+    assert_intact(region, 0)
+
+
+@SHAPES
+@SEEDS
+def test_increments_count_once_while_an_origin_is_renamed(members, seed, monkeypatch):
+    # The oracle knows writes by their dots, which the renaming changes.
+    monkeypatch.setattr(Observer, "execute", lambda self, request: self.store.execute(request))
+    region = Region(members, seed=seed, scenario_type=VolumeScenario)
+    scenario = region.scenario
+    node, earlier, _ = region.world.random.sample(scenario.holders(KEY), 3)
+    node.end("stop")
+    files, origins = node.disk.files.copy(), set()
+    for witnesses in ([earlier], [peer for peer in node.peers if peer is not earlier]):
+        if node.up:
+            node.crash()
+            put_back(node, files)
+        origins.add(start_beside(region, node, witnesses))
+        region.wait(6.0)
+    assert len(origins) == 1
+    sent = []
+    for step in range(600):
+        if step == 100:
+            heal(region)
+        target = region.world.random.choice([each for each in region.nodes if each.up] or [None])
+        sent.append(target and scenario.send(KEY, target, (b"INCR",)))
+        region.wait(0.015)
+    region.wait(20.0)
+    found = [int(command.run.found or 0) for command in sent if command and command.run]
+    assert len(found) == len({*found}) > 100
+    assert max(found) + 1 < region.incr(region.leader) <= len(sent) + 1
+    scenario.settle()
+    assert len({(each.store.get(KEY), *sorted(each.store.applied)) for each in scenario.holders(KEY)}) == 1
+    assert region.world.counts["detected rollbacks"] > 1
 
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])

@@ -20,6 +20,7 @@ import msgspec
 
 from everwrite.api.database import Database
 from everwrite.errors import ReadOnlyError
+from everwrite.replica.identity import renaming_name
 from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
@@ -169,6 +170,10 @@ class Tenures:
             held = self._former.held(self.ledger)
             self._host.guarded(now, self.void_writes.inherit, self._former.store_id, held, ring.bits)
             self._host.guarded(now, self._save, False)  # so that the next open defers flushes too
+        own = self._database.store_id
+        if (ring := self._membership.ring) is not None and self._database.system_get(renaming_name(own)):
+            # Renaming an origin flushes uncommitted writes, as a backup does.
+            self._host.guarded(now, self.void_writes.inherit, own, self.ledger.uncommitted(), ring.bits)
         self._host.guarded(now, self._apply, now)
         self._review_remote_losses(now)
 

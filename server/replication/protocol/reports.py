@@ -8,7 +8,7 @@ taken outside of the stream could overtake the changes that it covers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -27,6 +27,7 @@ __all__ = [
     "durable_vector",
     "former_stores",
     "has_run",
+    "known_runs",
     "known_stores",
     "origin_names",
     "origin_register",
@@ -38,11 +39,13 @@ def origin_register(origin: int) -> bytes:
     return b"origin/%016x" % origin
 
 
-def announce_origin(store: Database, identity: Identity) -> None:
-    """Write the name of this node's origin, once an origin and name."""
+def announce_origin(store: Database, identity: Identity, begun: int = 0) -> None:
+    """Write the `OriginEntry` of this node's origin, once an origin and name."""
     name = origin_register(store.origin)
-    value = msgspec.msgpack.encode(OriginEntry(identity.region, identity.node))
-    if store.system_get(name) != value:
+    if (old := store.system_get(name)) is not None:
+        begun = msgspec.msgpack.decode(old, type=OriginEntry).begun
+    value = msgspec.msgpack.encode(OriginEntry(identity.region, identity.node, begun))
+    if old != value:
         store.system_set(name, value)
 
 
@@ -52,16 +55,22 @@ def durable_vector(store: Database, committed: Mapping[int, int]) -> dict[int, i
     return merge(store.durable_applied, committed if store.durability == "always" else {})
 
 
-def origin_names(store: Database) -> dict[int, tuple[str, str]]:
-    """(region, node) of every origin that has announced itself."""
-    names: dict[int, tuple[str, str]] = {}
+def _origin_entries(store: Database) -> Iterator[tuple[int, OriginEntry]]:
     for name, value in store.system_items(b"origin/"):
         try:
-            entry = msgspec.msgpack.decode(value, type=OriginEntry)
-            names[int(name.removeprefix(b"origin/"), 16)] = (entry.region, entry.node)
+            yield int(name.removeprefix(b"origin/"), 16), msgspec.msgpack.decode(value, type=OriginEntry)
         except ValueError:
             continue  # of a later release: the origin stays unnamed
-    return names
+
+
+def origin_names(store: Database) -> dict[int, tuple[str, str]]:
+    """(region, node) of every origin that has announced itself."""
+    return {origin: (entry.region, entry.node) for origin, entry in _origin_entries(store)}
+
+
+def known_runs(store: Database) -> dict[int, int]:
+    """The beginning of every origin that has announced one."""
+    return {origin: entry.begun for origin, entry in _origin_entries(store) if entry.begun}
 
 
 def known_stores(store: Database) -> list[int]:

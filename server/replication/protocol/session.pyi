@@ -51,6 +51,7 @@ class Session:
         scoped: bool = False,
         residency: bytes = b"",
         versions: tuple[Release | None, Version | None] = (None, None),
+        runs: Mapping[int, int] = ...,
     ) -> bytes: ...
     def heartbeat(
         self,

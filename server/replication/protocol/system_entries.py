@@ -7,11 +7,12 @@ import msgspec
 __all__ = ["Expelled", "FilledEntry", "OriginEntry", "ReportEntry", "RunEntry", "filled_name"]
 
 
-class OriginEntry(msgspec.Struct):
-    """The node that writes as an origin."""
+class OriginEntry(msgspec.Struct, omit_defaults=True):
+    """The node that writes as an origin, and a timestamp before its first write; see identity/origin_clashes.py."""
 
     region: str
     node: str
+    begun: int = 0
 
 
 class RunEntry(msgspec.Struct):

@@ -16,6 +16,7 @@ from everwrite.server.replication.protocol.effects import (
     Delivered,
     DialMonitor,
 )
+from everwrite.server.replication.protocol.identity.origin_clashes import check_agreement
 from everwrite.server.replication.protocol.identity.rollback_guard import OwnLog, SoleProcesses
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity, Role, State, check_greeting
@@ -107,6 +108,7 @@ class Handshake:
         members = self.membership.configured_members()
         check_greeting(hello, session, self.own_log, self.identity, members, self.settings.max_clock_drift_ms)
         self._processes.check(now, hello)
+        check_agreement(hello, self.peers, self.store.applied)
         self.version.check(now, link, hello)
         for check in self.checks:
             check(hello)
@@ -178,6 +180,7 @@ class Handshake:
             self.identity, store, applied, self.software, ring, link.route, self.driver.unconfirmed_ms(),
             self.placement.greeting(), self.peers.own_address, self.peers.own_scoped,
             residency=self.membership.residency.greeting(), versions=(RELEASE, self.version.current),
+            runs=self.own_log.unstable_runs(),
         )  # fmt: skip
         self.path.send(link, [frame])
         return applied

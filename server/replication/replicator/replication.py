@@ -77,6 +77,7 @@ from everwrite.server.replication.protocol.wire.messages import (
     Reconciling,
     Refetch,
     Relayed,
+    Release,
     RingNews,
     RouteCounts,
     Subscriptions,
@@ -203,6 +204,7 @@ class Replicator:
             self.membership, setup.version, path.links, self._emit, self.close_link,
             is_new=not origin_names(store), joins=setup.joins,
         )  # fmt: skip
+        self.version.once_at(Release(0, 7), self._own_log.enable_renaming)
         self.recording = StateRecording(store, self.membership, path.links, self._can_record, self._unsteady)
         self.tenures: Tenures | None = None
         holder = Holder(identity.node, self.settings.lease_duration)
@@ -285,7 +287,7 @@ class Replicator:
         """Begin: announce this node's origin, dial every peer."""
         self.path.committed = dict(self._store.applied)
         self._guard(now, None, self.version.review, now)
-        self._guard(now, None, announce_origin, self._store, self.identity)
+        self._guard(now, None, announce_origin, self._store, self.identity, self._own_log.begun)
         self._guard(now, None, self._own_log.note_run)
         if self.tenures is not None:
             self.tenures.start(now)

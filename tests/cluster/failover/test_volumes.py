@@ -1,10 +1,12 @@
 """Real nodes whose volumes are moved, cloned and rolled back."""
 
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 import pytest
 import redis
 
+from everwrite.replica.identity import decode_identity, encode_identity
 from tests.cluster.links import running_links
 from tests.cluster.processes import HOST, Node, Region, everwrite
 from tests.support import data_directories, eventually
@@ -85,6 +87,39 @@ def test_a_region_that_is_rolled_back_keeps_its_earlier_and_later_writes(tmp_pat
         eventually(lambda: call(far, "DECRBY", "stock", 3) == 0, seconds=SECONDS)
         configure(first, "features.alerts=off")
         assert all("[event=rolled_back]" in node.background.output() for node in eu.nodes[:1])
+
+
+@pytest.mark.soak
+def test_a_region_that_repeats_its_origins_after_a_rollback_keeps_all_writes(tmp_path):
+    with two_regions(tmp_path, 3) as (links, eu, far):
+        first = eu.nodes[0]
+        eventually(lambda: call(first, "SADD", "set", "first") is not None, seconds=SECONDS)
+        stop(*eu.nodes)
+        for node in eu.nodes:
+            # So high an incarnation gets no slot, and both starts take the next one.
+            path = node.folder / "data" / "IDENTITY"
+            path.write_bytes(encode_identity(replace(decode_identity(path.read_bytes(), ""), incarnation=0x9000)))
+        snapshots = [
+            data_directories.take_snapshot(node.folder / "data", node.folder / "snapshot") for node in eu.nodes
+        ]
+        for member in ("forgotten", "later"):
+            for node in eu.nodes:
+                links.cut(node.name, far.name)
+            eu.start()
+            assert {status["origin"][-4:] for status in eu.statuses()} == {"9001"}
+            eventually(lambda member=member: call(first, "SADD", "set", member) is not None, seconds=SECONDS)
+            assert call(first, "INCR", "count") == 1
+            links.heal()
+            eventually(lambda member=member: call(far, "SISMEMBER", "set", member), seconds=SECONDS)
+            if member == "forgotten":
+                eventually(lambda: call(far, "GET", "count") == b"1", seconds=SECONDS)
+                for node, snapshot in zip(eu.nodes, snapshots, strict=True):
+                    node.end()
+                    data_directories.roll_back(node.folder / "data", snapshot)
+        for node in (far, *eu.nodes):
+            eventually(lambda node=node: call(node, "SCARD", "set") == 3, seconds=SECONDS)
+            eventually(lambda node=node: call(node, "GET", "count") == b"2", seconds=SECONDS)
+        assert all("renames the later one" in node.background.output() for node in eu.nodes)
 
 
 def test_a_restart_keeps_the_origin_if_the_peers_confirm_it(tmp_path):

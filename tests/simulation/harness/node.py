@@ -8,7 +8,10 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar
 
+import msgspec
+
 from everwrite.errors import RolledBackError, StorageError
+from everwrite.replica.identity import renaming_name
 from everwrite.server.common.placement.region_paths import MESH
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.effects import (
@@ -377,7 +380,10 @@ class Node:
             case Fail(RolledBackError() as error):
                 self.world.tell(f"{self.name} starts again: {error}")
                 self.world.count("detected rollbacks")
+                noted = self.store.system_get(renaming_name(self.store.store_id))
+                renaming = msgspec.msgpack.decode(noted) if noted else {}
                 self._close()
+                self.durable = {renaming.get(origin, origin): at for origin, at in self.durable.items()}
                 self.world.after(0.1, self.start_again, self.life)
             case Fail(error):
                 if not isinstance(error, StorageError):

@@ -4,7 +4,7 @@ A node keeps its origin only if all peers confirm that they have no more of it t
 one, so the writes that it makes after a rollback have dots of their own. Peers show the rollback by having more of the
 store's earlier runs than its directory knows of. The node then notes that, and opens its store again: as an incarnation
 above all earlier ones, which counts for no quorum until it has caught up. If a forgotten run had the same origin, that
-open first renames the new one.
+open first renames the new one (origin_clashes.py).
 See docs/internals/formats/identity.md.
 """
 
@@ -20,12 +20,14 @@ import msgspec
 from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.errors import PeerError, ReadOnlyError, RolledBackError, StaleStoreError
-from everwrite.replica.identity import INCARNATION_MAX, PeerAnswers, renaming_name, rollback_name, start_slot
+from everwrite.replica.identity import PeerAnswers, renaming_name, rollback_name
 from everwrite.replica.store import take_timestamp
 from everwrite.server.replication.protocol.effects import Effect, Fail
+from everwrite.server.replication.protocol.identity.origin_clashes import new_origins, wanted_origins
 from everwrite.server.replication.protocol.replicated_store import has_kept_log, rolled_back_origin
+from everwrite.server.replication.protocol.reports import known_runs
 from everwrite.server.replication.protocol.system_entries import RunEntry
-from everwrite.server.replication.protocol.wire.messages import Hello, Message, Refetch, Refetched
+from everwrite.server.replication.protocol.wire.messages import Hello, Message, Refetch, Refetched, Release
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -150,6 +152,22 @@ class OwnLog:
             self._ends[last.origin] = last.timestamp_max
             self._unsent[store.origin] = self._begun
         self._is_noted, self._is_ending = not last.has_peers, False
+        self._may_rename_sent = False
+
+    def enable_renaming(self) -> None:
+        """Rename also origins that peers hold. Release 0.6 would not follow, and count their writes twice."""
+        self._may_rename_sent = True
+
+    @property
+    def begun(self) -> int:
+        """A timestamp before the first write of this run's origin; 0 if that origin is older, or cannot clash."""
+        return self._unsent.get(self.store.origin, 0)
+
+    def unstable_runs(self) -> dict[int, int]:
+        """`Hello.runs`. All members agree on the origin of a run that the horizon has reached."""
+        runs = known_runs(self.store)
+        horizon = self.store.horizon if runs else {}
+        return {origin: begun for origin, begun in runs.items() if horizon.get(origin, 0) < begun}
 
     def note_run(self) -> None:
         """Write the `RunEntry` if it is outdated. On a full disk, `review` tries again."""
@@ -169,7 +187,7 @@ class OwnLog:
         store = self.store
         if self._is_ending:
             raise PeerError("this node is starting again after a rollback", cause="rolled_back")
-        self._check_unsent(hello.applied)
+        self._check_clashes(hello)
         held = hello.applied.get(store.origin, 0)
         if held > max(store.last_timestamp, store.applied.get(store.origin, 0)) or self._held < held < self._begun:
             # Two runs share an origin, so their logs cannot be merged. After the next start that would not show.
@@ -192,24 +210,17 @@ class OwnLog:
             self._check_earlier_runs(self.store.applied)
             self.note_run()
 
-    def _check_unsent(self, applied: Mapping[int, int]) -> None:
-        """Have the origins renamed that a forgotten run has used too. That is safe while no peer has their writes."""
-        store = self.store
-        clashes = [origin for origin, begun in self._unsent.items() if 0 < applied.get(origin, 0) < begun]
-        if not clashes:
-            return
-        # All later ones too, which keeps their order.
-        renamed = [
-            origin for origin in sorted({*store.applied, store.origin}) if min(clashes) <= origin <= store.origin
-        ]
-        newest = max(origin for origin in (*applied, store.origin) if origin >> 16 == store.store_id)
-        first = max(newest, self._rolled_back_origin) + 1 + start_slot(store.now_ms(), "")
-        last = first + len(renamed) - 1
-        if last < store.origin | INCARNATION_MAX:
-            self._note_rollback(last)
-            new_origins = {origin: first + index for index, origin in enumerate(renamed)}
-            store.system_set(renaming_name(store.store_id), msgspec.msgpack.encode(new_origins))
-            self._restart(min(clashes))
+    def _check_clashes(self, hello: Hello) -> None:
+        """Restart to rename the runs, of any store, whose origins the peer knows otherwise."""
+        store, runs = self.store, self._unsent
+        if self._may_rename_sent or (hello.version is not None and hello.version.release >= Release(0, 7)):
+            runs = runs | known_runs(store)
+        wanted = wanted_origins(runs, hello.applied, hello.runs)
+        if wanted and (renaming := new_origins({*store.applied, store.origin}, wanted)):
+            if own := [origin for origin in renaming.values() if origin >> 16 == store.store_id]:
+                self._note_rollback(max(store.origin, *own))
+            store.system_set(renaming_name(store.store_id), msgspec.msgpack.encode(renaming))
+            self._restart(f"two runs took the origin {min(wanted):016x} after a rollback", "renames the later one")
 
     def _is_forgotten(self, origin: int, timestamp: int) -> bool:
         """Each run begins with a write, which only a rollback removes from a synced log, and notes the run before."""
@@ -230,17 +241,18 @@ class OwnLog:
         ]
         if unknown and last.origin:
             self._note_rollback(max(store.origin, *unknown))
-            self._restart(max(unknown))
+            self._restart(
+                "the data directory was rolled back or copied: peers have later writes of its store, with the origin "
+                f"{max(unknown):016x}",
+                "recovers them",
+            )
 
     def _note_rollback(self, newest_origin: int) -> None:
         newest_origin = max(newest_origin, rolled_back_origin(self.store))
         self.store.system_set(rollback_name(self.store.store_id), msgspec.msgpack.encode(newest_origin))
 
-    def _restart(self, forgotten_origin: int) -> None:
-        error = RolledBackError(
-            f"the data directory was rolled back or copied: peers have later writes of its store, with the origin "
-            f"{forgotten_origin:016x}. The node starts again, and recovers them"
-        )
+    def _restart(self, reason: str, remedy: str) -> None:
+        error = RolledBackError(f"{reason}. The node starts again, and {remedy}")
         self._is_ending = True
         self._emit(Fail(error))
         raise PeerError(str(error), cause="rolled_back")

@@ -161,6 +161,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     release: Release | None = None
     version: Version | None = None
     transfers: dict[Unsigned, Unsigned] = {}
+    runs: Vector = {}  # the beginning of each origin that is not yet stable; see identity/origin_clashes.py
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):
