@@ -573,6 +573,11 @@ cdef class Store:
         return newest
 
     @property
+    def local_changes(self):
+        """How many changes this store has made since it was opened."""
+        return self.keyspace.local_changes
+
+    @property
     def user_changes(self):
         """How many updates of users' keys, local and remote, were merged since this store was opened."""
         return self.keyspace.user_change_count

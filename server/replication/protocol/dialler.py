@@ -65,9 +65,10 @@ class Dialler:
         for peer in self._peers:
             if not self._wants(peer):
                 peer.redial_at = None
-            elif not self._stopped:
-                idle = peer.receiver is None and peer.dialling is None and peer.redial_at is None
-                peer.redial_at = max(now, self._first_at.get(peer, now)) if idle else peer.redial_at
+            elif not self._stopped and peer.receiver is None and peer.dialling is None and peer.redial_at is None:
+                peer.redial_at = max(now, self._first_at.get(peer, now))
+                if peer.last_heard is not None:
+                    peer.last_heard = now  # its log has come through a gateway so far
 
     def schedule(self, now: float, peer: Peer) -> None:
         """The connection, or the attempt to make one, has ended: plan the next."""

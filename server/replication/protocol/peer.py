@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from everwrite.errors import PeerError
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.util.addresses import split_address
+from everwrite.server.replication.protocol.catchup.backlog import Backlog, Lag
 from everwrite.server.replication.protocol.catchup.transfers import PeerTransfers
 from everwrite.server.replication.protocol.causes import refusal_kind
 from everwrite.server.replication.protocol.cursor_waits import region_positions
@@ -81,10 +82,7 @@ class Peer:
         self.origin: int | None = None
         # How far the peer held the earlier incarnations of this node's store; None until it has said so.
         self.held_of_ours: dict[int, int] | None = None
-        # While no connection sends: since when, and by how many changes, the peer is behind this node's log.
-        self.behind_since: float | None = None
-        self.behind_base: int | None = None
-        self.last_heard: float | None = None
+        self.last_heard: float | None = None  # when its log last arrived, also through a gateway
         self.level = 0  # see `Receiver`
         self.connections = 0
         self.retired = 0  # connections that have ended, in either direction
@@ -191,11 +189,9 @@ class Peer:
             self.receiver = None
             self.retired += 1
 
-    def retire_sender(self, local_changes: int) -> None:
-        """The accepted connection is over: keep its figures and positions. `local_changes`: made so far here."""
+    def retire_sender(self) -> None:
+        """The accepted connection is over: keep its figures."""
         if self.sender is not None:
-            self.behind_since = self.sender.behind_since()
-            self.behind_base = self.sender.pending() + self.sender.unacked_changes - local_changes
             for name in _SENT:
                 self._past[f"sent_{name}"] += getattr(self.sender, name)
             self._past["sent_bytes"] += self.sender.session.bytes_sent
@@ -216,26 +212,18 @@ class Peer:
             totals["sent_bytes"] += self.sender.session.bytes_sent
         return totals
 
-    def send_lag_seconds(self, now: float) -> float:
-        """Age of the oldest change of this node's log that the peer hasn't acknowledged; 0 when there is none."""
-        since = self.sender.behind_since() if self.sender is not None else self.behind_since
-        return 0.0 if since is None else max(0.0, now - since)
+    def lag(self, backlog: Backlog) -> Lag:
+        """The part of this node's log that the peer is not known to hold."""
+        if self.sender is None:
+            return backlog.lag(self.acked, self.origin)
+        return Lag(self.sender.pending() + self.sender.unacked_changes, self.sender.behind_since())
 
     def receive_lag_seconds(self, now: float) -> float | None:
-        """How old this node's copy of the peer's log is; None when the peer was never heard."""
+        """How old this node's copy of the peer's log is; None if it was never heard, or a neighbour is its gateway."""
         if self.receiver is not None and self.receiver.session.hello is not None:
             return self.receiver.lag_seconds()
-        return None if self.last_heard is None else max(0.0, now - self.last_heard)
-
-    def send_lag_changes(self, local_changes: int) -> int | None:
-        """How many changes the peer hasn't acknowledged; None when it hasn't connected since the start."""
-        if self.sender is not None:
-            return self.sender.pending() + self.sender.unacked_changes
-        return self.behind(local_changes)
-
-    def behind(self, local_changes: int) -> int | None:
-        """As `send_lag_changes`, as of the last connection that sent."""
-        return None if self.behind_base is None else max(0, self.behind_base + local_changes)
+        follows = self.receiver is not None or self.dialling is not None or self.redial_at is not None
+        return max(0.0, now - self.last_heard) if follows and self.last_heard is not None else None
 
     def told(self, origin: int, applied: Mapping[int, int]) -> None:
         """A hello has told the peer's origin and vector."""
@@ -251,14 +239,18 @@ class Peer:
         self,
         now: float,
         own_origin: int,
-        local_changes: int,
+        backlog: Backlog,
         alive: bool | None,
         standby: bool = False,
         via: str | None = None,
     ) -> dict[str, Any]:
-        """The peer as /v1/status and the metrics show it. `local_changes`: made here since the start; `alive`:
-        whether it counts for a quorum, None when it is of another region; `standby`: it gets this node's changes
-        from another node of its region, so that no lag is known; `via`: the region that passes them on to it."""
+        """The peer as /v1/status and the metrics show it.
+
+        `alive`: whether it counts for a quorum; None if it is of another region. `standby`: another node of its region
+        gets this node's changes for it, and has the lag. `via`: the region that passes them on to it.
+        """
+        changes, since = (None, None) if standby else self.lag(backlog)
+        seconds = 0.0 if since is None else max(0.0, now - since)
         receiving = self.receiver is not None and self.receiver.session.hello is not None
         sender = self.sender
         last_error = self.last_error
@@ -275,8 +267,8 @@ class Peer:
             "standby": standby,
             "via": via,
             "relayed": sender is not None and sender.route is Route.RELAYED,
-            "lag_seconds": None if standby else self.send_lag_seconds(now),
-            "lag_changes": None if standby else self.send_lag_changes(local_changes),
+            "lag_seconds": None if standby else seconds,
+            "lag_changes": None if self.origin is None else changes,
             "acked": self.acked.get(own_origin, 0),
             "receive_lag_seconds": self.receive_lag_seconds(now),
             "receive_lag_changes": self.receiver.pending if self.receiver is not None else None,

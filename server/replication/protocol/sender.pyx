@@ -20,7 +20,6 @@ from everwrite.errors import LogCutError, PeerError, StorageError
 from everwrite.replica.repair.state_parts import StateParts, parts_of
 from everwrite.server.common.placement.topology import Selection, Stalls
 from everwrite.server.replication.protocol.wire import messages
-from everwrite.server.replication.protocol.catchup.backlog import Backlog
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
 from everwrite.server.replication.protocol.catchup.committed_states import RESYNC_WAIT, Substitute
 from everwrite.server.replication.protocol.catchup.interleaved_resync import InterleavedResync
@@ -141,7 +140,6 @@ cdef class Sender:
         self._streamed = None
         self._relayed = False  # this node's own changes get to the peer by way of others
         self._eager = False
-        self._backlog = Backlog(store)
         self._relay_stalls = Stalls(settings.stalled_after)
         self._resync = None
         self._resync_keys = 0  # that it has looked at
@@ -187,14 +185,15 @@ cdef class Sender:
         """Apply `Residency.stream_filters` from the next batch on."""
         self.screen, self.withheld = filters
 
-    def begin(self, double now, selection, behind_since, behind=0):
+    def begin(self, double now, selection, backlog):
         """Start the stream where the peer's hello says that it stands; the frames to send first.
 
-        `behind_since`: since when the peer lacks something, and `behind` how many changes, as far as it is known.
+        `backlog` is the node's `Backlog`.
         """
-        self._selection = selection
-        self._waiting_since = now if behind_since is None else behind_since
-        return self._open(now, behind)
+        self._selection, self._backlog = selection, backlog
+        since = backlog.lag(self.acked).since
+        self._waiting_since = now if since is None else since
+        return self._open(now)
 
     def carry(self, double now, selection):
         """From now on send this, and say so if the peer has asked for something; the frames to send first.
@@ -222,9 +221,8 @@ cdef class Sender:
     def restart(self, double now, selection):
         """Stream this from what the peer has acknowledged; the frames to send first."""
         self._selection = selection
-        left = self.pending()
         self._close_stream()
-        return self._open(now, left)
+        return self._open(now)
 
     def set_eager(self, bint eager):
         """Choose whether changes may leave before they are durable here."""
@@ -304,8 +302,6 @@ cdef class Sender:
         cdef const Limits* limits = &self._limits
         cdef int64_t pending
         cdef double due
-        if self._relayed:
-            self._backlog.note(now)
         if self._stream is None or self.session.state is not STREAMING:
             return False
         if self._stream.idle():
@@ -477,7 +473,7 @@ cdef class Sender:
     def pending(self):
         """Changes not sent yet, or not acknowledged when others relay them, as far as it can tell."""
         if self._relayed:
-            return self._backlog.changes(self.acked)
+            return self._backlog.lag(self.acked).changes
         return 0 if self._stream is None or self._stream.idle() else self._stream.pending()
 
     @property
@@ -499,7 +495,7 @@ cdef class Sender:
         if self._unacked:
             return (<_Sent>self._unacked[0]).since
         if self._relayed:
-            return self._backlog.since(self.acked)
+            return self._backlog.lag(self.acked).since
         return None if self._waiting_since == INFINITY else self._waiting_since
 
     # -- within -----------------------------------------------------------------------------------
@@ -671,14 +667,12 @@ cdef class Sender:
             frames.append(self.session.encode(Want(number, self.wanted)))
         return frames
 
-    def _open(self, double now, left=0):
-        """Begin what the peer is to get here, which lacks `left` changes that weren't sent."""
+    def _open(self, double now):
+        """Begin what the peer is to get here."""
         frames = self._confirm()
         since = self.behind_since()
         self._streamed = content = self._log_content()
         self._relayed = content is None or self._store.store_id not in content[0]
-        if self._relayed:
-            self._backlog.begin(now if since is None else since, left + self.unacked_changes)
         if content is None:
             self._relay_stalls = Stalls(self.settings.stalled_after)
             self.flush_at, self._transfers.resync = INFINITY, None

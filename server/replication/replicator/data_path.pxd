@@ -17,6 +17,7 @@ cdef object Resume, SendFrame, SetTimer
 @cython.final
 cdef class DataPath:
     cdef readonly ReplyLog replies      # None where the node has no leases
+    cdef readonly object backlog        # the node's `Backlog`
     cdef public object pace             # a `BackgroundPace`; None: backlogs are sent at full speed
     cdef readonly list effects          # of the event under way; always the same list
     cdef readonly dict links
@@ -42,7 +43,6 @@ cdef class DataPath:
     cdef double _timer_at
     # As housekeeping has left them.
     cdef object _rings, _reported
-    cdef list _unserved
     cdef bint _watched, _waits, _recovered
 
     cpdef list received(self, double now, connection, data)

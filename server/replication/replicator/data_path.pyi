@@ -2,6 +2,7 @@ from collections.abc import Sequence
 from typing import final
 
 from everwrite.api.database import Database
+from everwrite.server.replication.protocol.catchup.backlog import Backlog
 from everwrite.server.replication.protocol.effects import Effect
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.receiver import Receiver
@@ -23,6 +24,7 @@ class DataPath:
     housekeeping_at: float
     messages: int
     replies: object
+    backlog: Backlog
     pace: BackgroundPace | None
     def __init__(self, store: Database, region: str, peer_of: dict[int, Peer]) -> None: ...
     def attach(self, machine: Replicator, reporter: Reporter) -> None: ...

@@ -21,6 +21,7 @@ from everwrite.bindings.write_counts import logged_bytes
 from everwrite.crdt.need import Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol import effects
+from everwrite.server.replication.protocol.catchup.backlog import Backlog
 from everwrite.server.replication.protocol.wire import messages
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.replicator.background_pace import SLOWDOWN_MAX, Throttle
@@ -86,7 +87,7 @@ cdef class DataPath:
         self.housekeeping_at = self._timer_at = INFINITY
         self._store, self._origin, self._region, self._peer_of = store, store.origin, region, peer_of
         self._senders = self._receivers = ()
-        self._unserved, self._decodings = [], {}
+        self.backlog, self._decodings = Backlog(store), {}
 
     def attach(self, machine, reporter):
         """Complete the construction: the other parts of `machine`, a `Replicator`, need this one first."""
@@ -119,10 +120,7 @@ cdef class DataPath:
         cdef Sender link
         cdef double before
         cdef bint relaxed
-        while self._unserved:
-            peer = self._unserved.pop()
-            if peer.sender is None and peer.behind_since is None:
-                peer.behind_since = now
+        self.backlog.note(now)
         for link in self._senders:
             before, relaxed = link.flush_at, False
             if link.near_node is not None:
@@ -358,7 +356,6 @@ cdef class DataPath:
         self.steady, self._rings, self._recovered = steady, self._membership.known_rings, self._reporter.recovered
         self._reported = self._store.user_changes if self._reporter.due_at() is None else None
         self._watched, self._waits = machine.watching.has_watchers, len(machine.waits) > 0
-        self._unserved = [peer for peer in machine.peers if peer.sender is None and peer.behind_since is None]
 
     cdef list _finish(self, double now):
         # Overdue housekeeping is left to the timer: a node that is behind would repeat it after every event.

@@ -131,8 +131,7 @@ class Handshake:
             commit_rules = None if self.tenures is None else self.tenures.commit_rules(link)
             link.greeted(hello, peer.transfers, commit_rules, self.membership.residency.stream_filters(hello.region))
             link.set_eager(self.gateways.is_eager(link))
-            selection, behind = self.gateways.selection(now, link), peer.behind(self.links.local_changes()) or 0
-            self.driver.drive(link, link.begin, now, selection, peer.behind_since, behind)
+            self.driver.drive(link, link.begin, now, self.gateways.selection(now, link), self.path.backlog)
             if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
                 self.path.send(link, [self.driver.heartbeat_frame(link)])
             self.dialler.hurry(now, peer)

@@ -55,10 +55,6 @@ class Links:
         """The settings of a link with this peer."""
         return self.near_settings if identity.region == self.identity.region else self.settings
 
-    def local_changes(self) -> int:
-        """The number of changes that this node has made since it started."""
-        return self.store.statistics().get("local_changes", 0)
-
     def check_dials(self, now: float) -> None:
         """Time out pending dials, and start those that are due."""
         self.peers.forget_former()
@@ -137,7 +133,7 @@ class Links:
         if isinstance(link, Sender):
             if peer is not None and peer.sender is link:
                 link.suspend(now)
-                peer.retire_sender(self.local_changes())
+                peer.retire_sender()
             else:
                 link.close()
         elif peer is not None and peer.receiver is link:

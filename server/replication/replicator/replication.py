@@ -293,8 +293,7 @@ class Replicator:
             self.tenures.start(now)
         self._guard(now, None, self.filling.start, now)
         self.leases.start(now)
-        for peer in self.peers:
-            peer.behind_since = now
+        self.path.backlog.note(now)
         if self.peers.many:
             self._dialler.stagger(now, self._gateways.others_follow())
         self._dialler.arrange(now)
@@ -416,6 +415,7 @@ class Replicator:
         self._guard(now, None, self.filling.tick, now)
         saved = self.tenures is not None and self._guard(now, None, self.tenures.save_commits, now)
         if self._guard(now, None, self._reporter.tick, now, self.path.committed) or saved:
+            self.path.backlog.skip()
             self.path.wake_senders(now)
         self._guard(now, None, self._collection.tick, now, self.path.committed)
         self._relays.tick(now)
@@ -527,7 +527,8 @@ class Replicator:
 
     def peers_keep_up(self, now: float) -> bool:
         """Whether no peer lacks a change of this node that is older than `KEEPING_UP_SECONDS`."""
-        return all(peer.send_lag_seconds(now) <= KEEPING_UP_SECONDS for peer in self.peers)
+        lags = (peer.lag(self.path.backlog) for peer in self.peers if not self._gateways.route(peer)[0])
+        return all(lag.since is None or now - lag.since <= KEEPING_UP_SECONDS for lag in lags)
 
     def reachable(self) -> dict[str, list[str]]:
         """The nodes of each other region that requests reach, directly or through a neighbour."""
@@ -539,9 +540,9 @@ class Replicator:
 
     def statuses(self, now: float) -> list[dict[str, Any]]:
         """The status of each peer."""
-        changes, route = self.links.local_changes(), self._gateways.route
+        backlog, route = self.path.backlog, self._gateways.route
         alive, origin = self.region.is_alive, self._store.origin
-        return [peer.status(now, origin, changes, alive(now, peer), *route(peer)) for peer in self.peers]
+        return [peer.status(now, origin, backlog, alive(now, peer), *route(peer)) for peer in self.peers]
 
     def statistics(self) -> dict[str, int]:
         """Flat counters over all peers."""

@@ -107,7 +107,11 @@ class FakeStore:
         return self.clock()
 
     def statistics(self) -> dict[str, int]:
-        return {"local_changes": sum(change.origin == self.origin for change in self.log)}
+        return {"local_changes": self.local_changes}
+
+    @property
+    def local_changes(self) -> int:
+        return sum(change.origin == self.origin for change in self.log)
 
     def set(self, key: bytes, value: bytes, builds_on: tuple[int, int] | None = None) -> int:
         """Write and commit; the timestamp."""

@@ -1,20 +1,34 @@
-"""What a peer lacks of this store's own updates while it gets them from others, so that no stream's position tells."""
+"""The replication lag of peers that are disconnected or get the log from others, so that no stream tells it."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping
+from contextlib import suppress
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from everwrite.api.database import Database
+from everwrite.crdt.stability import decode_report, report_name
+from everwrite.errors import EverwriteError
 
-__all__ = ["Backlog"]
+__all__ = ["Backlog", "Lag"]
 
 MARK_INTERVAL: Final = 0.25
-MARKS_MAX: Final = 1000
+# Thinning keeps about 200 marks for each doubling of their age, and overstates a lag by at most this fraction.
+ERROR_MAX: Final = 0.005
+THIN_EVERY_MARKS: Final = 256
+
+
+class Lag(NamedTuple):
+    """How many changes a peer lacks, and when the oldest was made; None if there is none."""
+
+    changes: int
+    since: float | None
 
 
 class _Mark(NamedTuple):
-    """At a time the store's newest own update had this timestamp, and it had made so many since its start."""
+    """The first write after `timestamp` was made `at` this time, behind so many `changes` since the start."""
 
     timestamp: int
     changes: int
@@ -22,49 +36,48 @@ class _Mark(NamedTuple):
 
 
 class Backlog:
-    """See the module. Exact when the peer lacks nothing, else to what is written in MARK_INTERVAL seconds."""
+    """Remembers when this node wrote, to within MARK_INTERVAL seconds."""
 
     def __init__(self, store: Database) -> None:
         self._store = store
-        self._marks: list[_Mark] = []
-        self._reached = _Mark(0, 0, 0.0)  # the last mark that the peer has acknowledged
-
-    def begin(self, since: float, changes: int) -> None:
-        """The peer lacks so many changes, the oldest of which waits since then."""
-        made = self._made()
-        self._reached = _Mark(0, made - changes, since)
-        self._marks = [_Mark(self._store.last_timestamp, made, since)]
+        self._marks: list[_Mark] = []  # ascending in every field; the first has the timestamp 0
+        self._timestamp = 0  # of the newest write
+        self._changes = 0  # the store's, as of the last `note` or `skip`
+        self._added = 0  # marks, including those that were thinned out
 
     def note(self, now: float) -> None:
-        """The log has grown."""
-        if self._marks and now - self._marks[-1].at < MARK_INTERVAL:
+        """The node may have written."""
+        if (changes := self._store.local_changes) == self._changes:
             return
-        if (newest := self._store.last_timestamp) == (self._marks[-1] if self._marks else self._reached).timestamp:
-            return  # by other stores' updates
-        self._marks.append(_Mark(newest, self._made(), now))
-        if len(self._marks) > MARKS_MAX:
-            del self._marks[1::2]
+        if not self._marks or now - self._marks[-1].at >= MARK_INTERVAL:
+            self._marks.append(_Mark(self._timestamp, self._changes, now))
+            self._added += 1
+            if self._added % THIN_EVERY_MARKS == 0:
+                self._thin(now)
+        self._timestamp, self._changes = self._store.last_timestamp, changes
 
-    def changes(self, acked: Mapping[int, int]) -> int:
-        """How many changes a peer lacks that has acknowledged this vector."""
-        return max(1, self._made() - self._reached.changes) if self._lacks(acked) else 0
+    def skip(self) -> None:
+        """The node has written a report. No report of a peer follows that, so it would count as lag for ever."""
+        self._changes = self._store.local_changes
 
-    def since(self, acked: Mapping[int, int]) -> float | None:
-        """Since when the oldest of them waits; None when there is none."""
-        if not self._lacks(acked):
-            return None
-        return self._marks[0].at if self._marks else self._reached.at
+    def lag(self, acked: Mapping[int, int], origin: int | None = None) -> Lag:
+        """The lag of a peer that has acknowledged a vector.
 
-    def _made(self) -> int:
-        return self._store.statistics().get("local_changes", 0)
-
-    def _lacks(self, acked: Mapping[int, int]) -> bool:
+        With the peer's `origin`, its newest report counts too, which other nodes may have passed on.
+        """
         held = acked.get(self._store.origin, 0)
-        newest = self._store.last_timestamp
-        if held >= newest:
-            if self._reached.timestamp != newest:
-                self._reached = _Mark(newest, self._made(), 0.0)
-            self._marks.clear()
-        while self._marks and self._marks[0].timestamp <= held:
-            self._reached = self._marks.pop(0)
-        return held < newest
+        if origin is not None and held < self._timestamp:
+            with suppress(EverwriteError):  # a damaged store still shows its status
+                reported = decode_report(self._store.system_get(report_name(origin >> 16)) or b"") or {}
+                held = max(held, reported.get(self._store.origin, 0))
+        if held >= self._timestamp:
+            return Lag(0, None)
+        mark = self._marks[bisect_right(self._marks, held, key=attrgetter("timestamp")) - 1]
+        return Lag(self._store.local_changes - mark.changes, mark.at)
+
+    def _thin(self, now: float) -> None:
+        kept = self._marks[:1]
+        for mark in self._marks[1:]:
+            if mark.at - kept[-1].at > (now - mark.at) * ERROR_MAX:
+                kept.append(mark)
+        self._marks = kept

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from everwrite.server.replication.protocol.catchup.backlog import Backlog
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.support.replication import (
     converged,
+    regions_of,
     three_regions,
     two_regions,
 )
@@ -96,3 +100,72 @@ def test_a_node_that_writes_nothing_learns_what_a_peer_holds_of_a_third() -> Non
     written = ap.store.applied[ap.store.origin]
     network.run(4.0)
     assert us.store.applied.get(ap.store.origin, 0) < written <= peer.acked.get(ap.store.origin, 0)
+
+
+def lags(node, region, name="lag_seconds"):
+    return [each[name] for each in node.replicator.statuses(node.network.now) if each["region"] == region]
+
+
+def write_for(network, node, seconds):
+    for _ in range(seconds):
+        node.set(b"key", b"%f" % network.now)
+        network.run(1.0)
+
+
+def test_a_standby_peer_lags_only_since_the_cut():
+    network = regions_of(2, ("us", "eu"))
+    node = network.nodes["us-a"]
+    write_for(network, node, 40)
+    assert None in lags(node, "eu")
+    assert node.replicator.peers_keep_up(network.now)
+    for one, other in itertools.product(("us-a", "us-b"), ("eu-a", "eu-b")):
+        network.cut(one, other)
+    write_for(network, node, 15)
+    assert lags(node, "eu") == [pytest.approx(15.0, abs=2.0)] * 2
+    assert all(15 <= changes <= 35 for changes in lags(node, "eu", "lag_changes"))  # with the reports
+    assert not node.replicator.peers_keep_up(network.now)
+
+
+def test_a_new_gateway_starts_with_the_lag_that_it_has():
+    network = regions_of(2, ("us", "eu"))
+    node = network.nodes["us-a"]
+    write_for(network, node, 40)
+    gateway, standby = sorted(
+        (network.nodes[name] for name in ("eu-a", "eu-b")),
+        key=lambda each: lags(each, "us", "receive_lag_seconds")[0] is None,
+    )
+    assert [lags(each, "us", "receive_lag_seconds")[0] for each in (gateway, standby)] == [0.0, None]
+    gateway.halt()
+    node.set(b"key", b"last")
+    began = network.now
+    while standby.store.get(b"key") != b"last":
+        network.run(0.01)
+        shown = [*lags(node, "eu"), lags(standby, "us", "receive_lag_seconds")[0]]
+        assert all((lag or 0.0) <= network.now - began + 2.0 for lag in shown), shown
+        assert network.now < began + 30.0
+
+
+def test_writes_that_arrive_by_another_path_are_no_lag():
+    network = three_regions()
+    node = network.nodes["us"]
+    network.run(3.0)
+    network.cut("us", "eu")
+    write_for(network, node, 60)
+    assert max(lags(node, "eu")) < 20.0
+    network.run(30.0)
+    assert lags(node, "eu") == lags(node, "eu", "lag_changes") == [0]
+    node.set(b"key", b"after a pause")
+    network.run(1.0)
+    assert max(lags(node, "eu")) <= 1.0
+
+
+def test_the_age_of_an_old_write_stays_accurate_in_bounded_memory():
+    store = SimpleNamespace(origin=1, last_timestamp=0, local_changes=0)
+    backlog = Backlog(store)
+    for second in range(1, 20_001):
+        store.last_timestamp = store.local_changes = second
+        backlog.note(float(second))
+    assert len(backlog._marks) < 1500
+    for held in (0, 1, 77, 5000, 19_000, 19_999):
+        assert 0 <= held + 1 - backlog.lag({1: held}).since <= (20_000 - held) * 0.01
+    assert backlog.lag({1: 20_000}) == (0, None)

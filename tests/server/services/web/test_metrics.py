@@ -10,12 +10,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import everwrite
+from everwrite.server.replication.protocol.catchup.backlog import Backlog
 from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.services.web import metrics
 from everwrite.server.services.web.metrics import FAMILIES, render
 from tests.support.doubles.fake_node import FakeNode, fake_peer
+from tests.support.doubles.fake_store import FakeStore
 
 PEER = {"region": "eu-west", "node": "eu-west-0"}
 
@@ -151,4 +153,4 @@ def test_the_parts_of_a_node_give_every_figure_that_is_asked_of_them(tmp_path: P
         frontend.close_all()
     peer = Peer("eu-west", "eu-west-0", None)
     certain = {name for name, family in metrics.PEER.items() if family.kind == "gauge"}
-    assert certain | {"errors", "region", "node"} <= peer.status(0.0, 1, 0, None).keys()
+    assert certain | {"errors", "region", "node"} <= peer.status(0.0, 1, Backlog(FakeStore(1, int)), None).keys()

@@ -308,6 +308,7 @@ def test_the_lag_of_a_region_is_told_by_the_link_that_serves_it() -> None:
             assert (status["lag_seconds"] is None) == status["standby"]
             assert status["sending"] != status["standby"]
     cut_regions(network, "us", "eu")
+    cut_regions(network, "ap", "eu")  # or the write would arrive through ap
     node.set(b"k", b"v")
     network.run(30.0)
     lags = [s["lag_seconds"] for s in node.replicator.statuses(network.now) if s["region"] == "eu"]
