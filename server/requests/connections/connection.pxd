@@ -136,7 +136,7 @@ cdef struct Slot:
     bint in_session             # its reply comes with a vector; see context.pxd
     bint once                   # it has a request id
     bint in_doubt               # an earlier attempt may have been applied
-    bint unrecorded             # its leader has refused it with WOULD_DEFER
+    bint returned               # the target of its orphaned batch has not run it
     bint overtaken              # a read that must not be run any more
     bint done                   # `reply` is what it waited for
     Buffer reply
@@ -195,6 +195,8 @@ cdef struct ServedBatch:
     bint roams                  # its commands may be forwarded
     bint traced                 # its `Client` has a trace; see `Frontend.serve_forward`
     bint selects                # `selectable` applies
+    bint split                  # some of its replies may have been sent ahead; see routing/shared_batches.pxd
+    size_t behind               # bytes of the batch behind its input, which other connections run
     uint64_t request_id         # under which its replies are recorded; 0: they are not
     uint64_t tenure             # a recorded batch is refused once this node has begun a later tenure
     int64_t timeout_ns          # how long each command may wait, 0: as long as any

@@ -2,7 +2,7 @@
 
 from everwrite.server.requests.connections.connection cimport (
     BATCH_ACCEPTED, FLAG_BOUNDED, FLAG_CONGESTED, OUTPUT_SOFT_BYTES_MAX, SMALL_REPLY_BYTES_MAX, Connection, ServedBatch,
-    has_sequel, output_retract, output_waiting,
+    has_sequel, input_drop, output_retract, output_waiting,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.sockets cimport close_after_output
@@ -13,6 +13,17 @@ cdef inline void return_batch(Connection* c, int refusal) noexcept nogil:
     """Send the pending command and those behind it back to their sender, with a BatchRefusal."""
     c.batch.refusal = refusal
     close_after_output(c)
+
+
+cdef inline void mark_split(Connection* c) noexcept nogil:
+    c.batch.split = True
+
+
+cdef inline void cut_batch(Connection* c, size_t size) noexcept nogil:
+    """Drop so many bytes at the end of its waiting input: other connections run these commands."""
+    c.batch.behind += size
+    c.input.size -= size
+    input_drop(c, 0)
 
 
 cdef inline bint batch_is_full(const Connection* c) noexcept nogil:
@@ -40,5 +51,6 @@ cdef inline void abandon_batch(Connection* c) noexcept nogil:
 cdef Connection* open_virtual(
     Connections connections, const ServedBatch* batch, int level, int protocol, int bypass, Slice text
 ) noexcept nogil
-# The next replies that one has to hand out, as (loops, token, replies, more, refused, wrote_at); None: there are none.
+# The next replies that one has to hand out, as (its id, loops, token, replies, more, BatchRefusal, wrote_at); None:
+# there are none.
 cdef tuple next_replies(Connections connections)

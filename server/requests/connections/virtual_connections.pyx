@@ -4,25 +4,14 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.requests.connections.client cimport session_init
 from everwrite.server.requests.connections.connection cimport (
-    BATCH_ACCEPTED, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER, Connection,
-    ServedBatch, connection_free, connection_new, is_open, must_wait, output_retract,
+    Connection, ServedBatch, connection_free, connection_new, is_open, must_wait, output_retract,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.sockets cimport socket_pause
 from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes
 
-from everwrite.server.replication.protocol.wire.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
-
 cdef enum:
     RESERVED_OUTPUT_BYTES_MAX = 64 << 10
-
-_REFUSALS = {
-    BATCH_ACCEPTED: "",
-    BATCH_NOT_SERVED: "this node does not serve the key",
-    BATCH_WOULD_DEFER: WOULD_DEFER,
-    BATCH_REPLIES_FULL: REPLIES_FULL,
-    BATCH_REPLY_WITHHELD: REPLY_WITHHELD,
-}
 
 
 cdef Connection* open_virtual(
@@ -53,10 +42,9 @@ cdef tuple next_replies(Connections connections):
         more = is_open(c) and (must_wait(c) or c.lists.ready or c.socket.paused)
         if more and not c.socket.paused:
             continue
-        refused = _REFUSALS[c.batch.refusal]
         replies = PyBytes_FromStringAndSize(<const char*>c.output.data, c.output.size) if c.output.size else b""
         output_retract(c, 0)
-        found = (c.batch.loops, c.batch.token, replies, more, refused, c.session.wrote_at)
+        found = (c.id, c.batch.loops, c.batch.token, replies, more, c.batch.refusal, c.session.wrote_at)
         if more:
             socket_pause(c, False)
             connections.make_ready(c)

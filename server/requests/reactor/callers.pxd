@@ -16,7 +16,9 @@ from everwrite.util.coding cimport Buffer, Reader, Slice
 
 cdef inline size_t tail_at(const Connection* c, const uint8_t* at) noexcept nogil:
     """The tail of a place in a connection's input."""
-    return c.input.data + c.input.size - at if c.input.data <= at < c.input.data + c.input.size else 0
+    if not c.input.data <= at < c.input.data + c.input.size:
+        return 0
+    return c.input.data + c.input.size - at + c.batch.behind
 
 
 # Append what `Callers.take_note` needs to find a command's caller after the round. Nonzero: out of memory.

@@ -82,7 +82,7 @@ cdef class CallerRuns:
             self.slot_tail -= self.slot.size
             self.slot = self.slot.next
         if self.slot == NULL:
-            self.slot, self.slot_tail = slot, input_waiting(slot.connection).size
+            self.slot, self.slot_tail = slot, input_waiting(slot.connection).size + slot.connection.batch.behind
             while slot != NULL:
                 self.slot_tail += slot.size
                 slot = slot.next
@@ -168,7 +168,7 @@ cdef class Callers:
         if c == NULL:
             return b""
         if is_deferred(c):
-            tail = input_waiting(c).size + 1
+            tail = input_waiting(c).size + c.batch.behind + 1
         elif c.parser.count:
             tail = tail_at(c, c.parser.args[0].data)
         buffer_init(&text)

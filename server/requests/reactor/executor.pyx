@@ -155,7 +155,7 @@ cdef class Executor:
         self.round = StoreRound(self.events)
         self.admission = Admission(self.round, self.connections, routes, self.levels, shedding)
         self.policy, self.transactions = self.admission.policy, self.admission.transactions
-        self.forwarder = Forwarder(self.admission, reads, blocking)
+        self.forwarder = Forwarder(self.admission, reads, replies, blocking)
         self.script_scope = ScriptScope(self.frame, reads, KeySpread(routes), self.admission.keys)
         self.frame.call.policy = <void*>self.policy
         self.frame.call.authorize = authorize_nested
@@ -706,7 +706,7 @@ cdef class Executor:
         self.stats.add(c, 1)
         discard_credit(c)
         if goes_back:
-            # Waiting here would hold up the other clients of the batch.
+            # The client's node has the session, and waits for it.
             reply_integer(&self.connections.reply_writer, 0)
         else:
             if c.batch.request_id:

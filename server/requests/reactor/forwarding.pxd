@@ -2,8 +2,8 @@
 
 Such a command (see routes.pxd) is gathered, as it was received, with those of other connections for the same node and
 context; a tick sends one batch to each. While there is no node for it, as during an election, it is *parked*. At the
-target a connection without a socket runs them like a client's. The replies come back in the order of the batch, and
-each goes to the place, the *slot*, that its connection keeps for it.
+target a connection without a socket runs them like a client's. The replies come back in the order of the batch,
+unless it has to wait there (shared_batches.pxd). Each goes to the place, the *slot*, that its connection keeps for it.
 
 A connection sends a run of consecutive commands at once, to several nodes at a time, and its next command waits until
 all of them are answered. Within a run, commands of this node's own keys go as a batch to this node itself, so that

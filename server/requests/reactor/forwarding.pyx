@@ -26,6 +26,7 @@ from everwrite.server.requests.routing.caching cimport (
     CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching,
 )
 from everwrite.server.requests.routing.forward_queue cimport NO_MEMORY, ForwardCounters, ForwardQueue
+from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.peer_replies cimport GONE
 from everwrite.server.requests.routing.quorum_reads cimport (
@@ -35,6 +36,7 @@ from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QU
 from everwrite.server.requests.routing.routes cimport (
     TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT,
 )
+from everwrite.server.requests.routing.shared_batches cimport SharedBatches
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 
 cdef enum:
@@ -52,7 +54,7 @@ cdef inline bint _names_instance(Forwarder forwarder, const Command* command) no
 cdef class Forwarder:
     """Sends commands to the nodes that run them, and serves other nodes' batches through `peers`; see `Frontend`."""
 
-    def __cinit__(self, Admission admission, QuorumReads reads, Blocking blocking):
+    def __cinit__(self, Admission admission, QuorumReads reads, HeldReplies replies, Blocking blocking):
         self.admission = admission
         self.connections = admission.connections
         self.levels = admission.levels
@@ -68,7 +70,7 @@ cdef class Forwarder:
         self.caching = Caching()
         self.caching.databases = self.levels.databases
         self.queue = ForwardQueue(self.connections, self.levels, self.routes, reads, self.caching)
-        self.exchange = BatchExchange(self.queue, blocking.peers)
+        self.exchange = BatchExchange(self.queue, SharedBatches(replies), blocking.peers)
 
     def __dealloc__(self):
         parser_free(&self.scout)

@@ -96,8 +96,8 @@ cdef class Frontend:
     - `replicate(members)`: clients have changed the store. `members` is as `awaited_members`.
     - `ask(number, level, parts, seconds)`, once a tick and level for quorum reads. Each part (mask, answers, question)
       is for `answers` other members of the mask. `answered` has to follow within so many seconds.
-    - `send_batch(number, member, level, protocol, timeout_ns, count, text, flags)`. `forwarded` has to follow until
-      `more` is False, or `forward_lost`. With a `reply_log`, the target's tenure may be a further argument.
+    - `send_batch(number, member, level, protocol, timeout_ns, count, text, flags, tenure=0, clients=b"")`. `forwarded`
+      has to follow until `more` is False, or `forward_lost`. The last two are for the target's `serve_forward`.
     - `send_call(number, member, token)` in its place for a batch with the flag CALL. False: the call was cancelled.
     - `on_orphaned()`: the target of a batch with a tenure has failed, and the batch waits for `resolve`.
     - `on_served`: see `serve_forward`.
@@ -251,7 +251,7 @@ cdef class Frontend:
 
     cdef object _set_alarm(self):
         cdef int64_t now = monotonic_ns(), at
-        if self.expire_ns == 0 and self._waiting():
+        if self.expire_ns == 0 and (self._waiting() or self.forwarder.exchange.shared.parts):
             self.expire_ns = now + EXPIRE_INTERVAL_NS
         at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.exchange.due_ns))
         at = _earlier(at, _earlier(self.connections.recheck_ns, self.executor.disk_waits.due_ns))
@@ -284,6 +284,7 @@ cdef class Frontend:
             self.connections.wake_up()
         self.replies.expire(now)
         self.replies.release()
+        self.forwarder.exchange.shared.split_waiting(now)
         self._settle()
 
     cdef object _reroute(self):
@@ -720,7 +721,7 @@ cdef class Frontend:
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
                       bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False,
                       uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0, selectable=(), gate=None,
-                      after=None):
+                      after=None, bytes clients not None=b""):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -739,6 +740,7 @@ cdef class Frontend:
         `selectable`: for a client of another region, the id of each database there. Raises ValueError for a bad one.
         `gate`: a `MessageGate` for the commands' messages and keyspace events.
         `after`: with a `trace`, the positions of a session, which scripts record in the keys that they change.
+        `clients`: where each client's commands end, so that the batch can be split; see routing/shared_batches.pxd.
         """
         cdef ServedBatch batch
         cdef Connection* c
@@ -770,6 +772,7 @@ cdef class Frontend:
         if not intact:
             self.connections.drop(c)
             raise MemoryError("out of memory")
+        self.forwarder.exchange.shared.add(c, text, clients)
         return True
 
     def cancel(self, uint64_t token):

@@ -8,14 +8,14 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parsed, ReplyScan, reply_scan
 from everwrite.server.requests.connections.connection cimport (
-    BYPASS_NONE, FLAG_BOUNDED, FLAG_CALL, FLAG_PACED, FLAG_RECORD_READS, FLAG_RELAY, Connection, ServedBatch, Slot,
-    monotonic_ns,
+    BATCH_ACCEPTED, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER, BYPASS_NONE,
+    FLAG_BOUNDED, FLAG_CALL, FLAG_PACED, FLAG_RECORD_READS, FLAG_RELAY, Connection, ServedBatch, Slot, monotonic_ns,
 )
 from everwrite.server.requests.connections.context cimport raise_token
 from everwrite.server.requests.connections.slots cimport answer, deliver, prefetch_slot
 from everwrite.server.requests.connections.virtual_connections cimport next_replies, open_virtual
 from everwrite.server.requests.routing.batches cimport (
-    BATCH_OPEN, BATCH_SENT, LANE_PACED, Batch, batch_find, batch_unlink,
+    BATCH_OPEN, BATCH_SENT, LANE_PACED, LANE_UNRECORDED, Batch, batch_find, batch_unlink,
 )
 from everwrite.server.requests.routing.forward_queue cimport MEMBER_GONE, NO_MEMORY, ForwardQueue
 from everwrite.server.requests.routing.pacing cimport Pacing
@@ -23,9 +23,10 @@ from everwrite.server.requests.routing.peer_replies cimport (
     OUTCOME_DEPOSED, OUTCOME_NOT_RUN, OUTCOME_READ_TIMEOUT, OUTCOME_UNROUTED, outcome_of,
 )
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
+from everwrite.server.requests.routing.shared_batches cimport MARK, MARK_BYTES, SharedBatches, list_clients
 from everwrite.server.requests.routing.waves cimport GATHER_NS, Waves
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
+from everwrite.util.coding cimport Slice, buffer_slice, load_u32, put_bytes, slice_of
 
 from everwrite.errors import ProtocolError
 from everwrite.server.replication.protocol.wire.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
@@ -34,6 +35,15 @@ cdef enum:
     PAIR_BYTES = 4                      # of the header of an array of two
     GATHER_COMMANDS = 256               # a batch of this many writes is not held back
     SLOTS_AHEAD = 4                     # prefetch distance
+
+cdef dict _REFUSALS = {
+    BATCH_ACCEPTED: "",
+    BATCH_NOT_SERVED: "this node does not serve the key",
+    BATCH_WOULD_DEFER: WOULD_DEFER,
+    BATCH_REPLIES_FULL: REPLIES_FULL,
+    BATCH_REPLY_WITHHELD: REPLY_WITHHELD,
+}
+cdef dict _REFUSAL_CODES = {text: code for code, text in _REFUSALS.items()}
 
 
 cdef inline bint _was_not_run(Slice reply) noexcept nogil:
@@ -54,6 +64,14 @@ cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
     )
 
 
+cdef bint _has_unanswered(const Batch* batch) noexcept nogil:
+    cdef size_t i
+    for i in range(batch.count):
+        if batch.slots[i] != NULL:
+            return True
+    return False
+
+
 cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
     """When a batch leaves at the latest: it must keep most of its commands' time."""
     return batch.opened_ns + min(<int64_t>GATHER_NS, (batch.deadline_ns - batch.opened_ns) // 4)
@@ -63,7 +81,8 @@ cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
 cdef class BatchExchange:
     """Sends the batches of a `ForwardQueue`, and delivers their replies."""
 
-    def __cinit__(self, ForwardQueue queue, peers):
+    def __cinit__(self, ForwardQueue queue, SharedBatches shared, peers):
+        self.shared = shared
         self.peers = peers
         self.queue = queue
         self.connections = queue.connections
@@ -79,12 +98,7 @@ cdef class BatchExchange:
         cdef size_t departed = 0
         cdef int64_t now, due
         cdef bint held, remote = False
-        while (found := next_replies(self.connections)) is not None:
-            loops, token, replies, more, refused, wrote_at = found
-            if loops:
-                self.answered(token, replies, more, refused)
-            else:
-                self.peers.on_served(token, replies, more, refused, wrote_at)
+        self._hand_out()
         now, self.due_ns = monotonic_ns(), 0
         self.pacing.release(now)
         self.queue.gathered_writes = False
@@ -109,6 +123,22 @@ cdef class BatchExchange:
             self.waves.depart(now, departed, self.connections.slots_waiting if remote else 0)
         return 0
 
+    cdef int _hand_out(self) except -1:
+        """Pass the replies of virtual connections to the senders of their batches."""
+        while True:
+            if (found := next_replies(self.connections)) is not None:
+                connection_id, loops, token, replies, more, refusal, wrote_at = found
+                if self.shared.take(connection_id, replies, more, refusal):
+                    continue
+            elif (found := self.shared.next_answer()) is not None:
+                (loops, token, replies, more), refusal, wrote_at = found, BATCH_ACCEPTED, 0
+            else:
+                return 0
+            if loops:
+                self.answered(token, replies, more, _REFUSALS[refusal])
+            else:
+                self.peers.on_served(token, replies, more, _REFUSALS[refusal], wrote_at)
+
     cdef bint _wave_holds(self, int64_t now) noexcept:
         cdef const Batch* batch = self.queue.batches
         cdef size_t unanswered = 0
@@ -129,7 +159,7 @@ cdef class BatchExchange:
             if (
                 before.state == BATCH_SENT and before.member == batch.member and before.writes
                 and before.level == batch.level and 0 < now - before.sent_ns < GATHER_NS
-                and not before.flags & FLAG_CALL
+                and not before.flags & FLAG_CALL and before.lane != LANE_UNRECORDED
             ):
                 return True
             before = before.next
@@ -155,6 +185,7 @@ cdef class BatchExchange:
             if not self.peers.send_call(batch.number, batch.member, c.batch.token if c != NULL else 0):
                 self.answered(batch.number, b"-ERR the call was cancelled\r\n", False, "")
             return 0
+        text = PyBytes_FromStringAndSize(<const char*>batch.text.data, batch.text.size)
         if batch.member == 0:
             memset(&served, 0, sizeof(served))
             served.token, served.flags, served.loops = batch.number, flags | FLAG_BOUNDED, True
@@ -165,27 +196,25 @@ cdef class BatchExchange:
             if c == NULL:
                 batch_unlink(&self.queue.batches, batch)
                 self.queue.refuse(batch, NO_MEMORY)
+            else:
+                self.shared.add(c, text, list_clients(batch))
             return 0
         if batch.member == MEMBER_GONE:
             self.lost(batch.number, False)
             return 0
-        text = PyBytes_FromStringAndSize(<const char*>batch.text.data, batch.text.size)
         # What was relayed to this node is not relayed again.
         if self.leaders.relays >> batch.member & 1 and self.leaders.governs(batch.level, flags):
             flags |= FLAG_RELAY & ~batch.flags
         if (
             batch.writes and batch.level == LEVEL_LOCAL_QUORUM and self.leaders.governs(batch.level, flags)
-            and not (flags & FLAG_RELAY or batch.unrecorded)
+            and not (flags & FLAG_RELAY or batch.lane == LANE_UNRECORDED)
         ):
             batch.origin, batch.tenure = self.tenures.get(batch.member, (0, 0))
-        if batch.tenure == 0:
-            self.peers.send_batch(
-                batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text, flags
-            )
-            return 0
+        if batch.tenure and batch.overtakes:
+            flags |= FLAG_RECORD_READS
         self.peers.send_batch(
-            batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text,
-            flags | (FLAG_RECORD_READS if batch.overtakes else 0), batch.tenure,
+            batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text, flags, batch.tenure,
+            list_clients(batch),
         )
         return 0
 
@@ -194,34 +223,30 @@ cdef class BatchExchange:
         cdef Batch* batch = batch_find(self.queue.batches, number)
         cdef Slice received = bytes_slice(replies)
         cdef int status
-        cdef bint would_defer
         if batch == NULL:
             return
         with nogil:
             status = self._take_replies(batch, received)
-        if status == 0 and not more and (batch.replies.size or (not refused and batch.answered < batch.count)):
-            status = -1
         if status == 0 and more:
             self.queue.account(batch)
+            if batch.orphaned:
+                self.peers.on_orphaned()
             return
         if batch.lane == LANE_PACED:
             self.pacing.scan_ns = 0
-        if status == 0 and refused and refused in (REPLIES_FULL, REPLY_WITHHELD) and not batch.orphaned:
-            batch_unlink(&self.queue.batches, batch)
-            self.pacing.resume(batch, refused == REPLY_WITHHELD)
-            return
-        self.queue.counters.refused += len(refused) > 0
+        if batch.replies.size:
+            status = -1
+        if status == 0 and refused:
+            self._take_returned(batch, batch.count, _REFUSAL_CODES.get(refused, BATCH_NOT_SERVED))
         if status == 0 and batch.orphaned:
-            batch.refused = True
             self.peers.on_orphaned()
             return
-        would_defer = batch.tenure and batch.answered < batch.count and refused == WOULD_DEFER
-        if would_defer and batch.slots[batch.answered] != NULL:
-            batch.slots[batch.answered].unrecorded = True
+        if _has_unanswered(batch):
+            status = -1
         batch_unlink(&self.queue.batches, batch)
         with nogil:
             # What it has not refused may have been run.
-            self.queue.requeue(batch, status != 0, status == 0 and not would_defer)
+            self.queue.requeue(batch, status != 0, False)
         if status != 0:
             raise ProtocolError("the replies to forwarded commands aren't whole replies, one for each command")
 
@@ -247,7 +272,7 @@ cdef class BatchExchange:
             if batch.state == BATCH_SENT and batch.tenure:
                 commands = [
                     (i, self.queue.partition_mask(batch, batch.slots[i]), batch.slots[i].writes)
-                    for i in range(batch.answered if batch.refused else batch.count) if batch.slots[i] != NULL
+                    for i in range(batch.count) if batch.slots[i] != NULL and not batch.slots[i].returned
                 ]
                 age = (monotonic_ns() - batch.sent_ns) / 1e9
                 found.append((batch.number, batch.origin, batch.tenure, age, batch.orphaned, commands))
@@ -278,14 +303,25 @@ cdef class BatchExchange:
 
     cdef int _take_replies(self, Batch* batch, Slice replies) noexcept nogil:
         """Give the whole replies that have come to their slots. Negative: these are no replies to the batch."""
-        cdef size_t at = 0
-        cdef int status
+        cdef size_t at = 0, index
+        cdef int status, refusal
         cdef Slice reply
         if batch.replies.size:
             if put_bytes(&batch.replies, replies.data, replies.size) < 0:
                 return -1
             replies = buffer_slice(&batch.replies)
         while at < replies.size:
+            if replies.data[at] == MARK:
+                if replies.size - at < MARK_BYTES:
+                    break
+                index, refusal = load_u32(replies.data + at + 1), replies.data[at + MARK_BYTES - 1]
+                if index > batch.count or (refusal and index < batch.answered):
+                    return -1
+                if refusal:
+                    self._take_returned(batch, index, refusal)
+                batch.answered = index
+                at += MARK_BYTES
+                continue
             if batch.answered + SLOTS_AHEAD < batch.count:
                 prefetch_slot(batch.slots[batch.answered + SLOTS_AHEAD])
             status = reply_scan(&batch.scan, replies.data + at, replies.size - at)
@@ -307,6 +343,24 @@ cdef class BatchExchange:
             memmove(batch.replies.data, batch.replies.data + at, batch.replies.size - at)
             batch.replies.size -= at
         return -1 if batch.replies.size > REPLY_BYTES_MAX else 0
+
+    cdef void _take_returned(self, Batch* batch, size_t end, int refusal) noexcept nogil:
+        """Send the commands slots[answered:end] again, which the target has not run. `refusal`: a BatchRefusal."""
+        cdef Slot* slot
+        cdef size_t i
+        self.queue.counters.refused += refusal not in (BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD)
+        if not batch.orphaned and refusal in (BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER):
+            self.pacing.resume(batch, end, refusal)
+            return
+        for i in range(batch.answered, end):
+            slot = batch.slots[i]
+            if slot != NULL and batch.orphaned:
+                slot.returned = True    # it must not overtake its client's writes whose outcome is unknown
+            elif slot != NULL:
+                batch.slots[i] = NULL
+                if batch.member > 0:
+                    slot.tried |= <uint64_t>1 << batch.member
+                self.queue.route_again(batch, slot)
 
     cdef bint _take_reply(self, Batch* batch, size_t index, Slice reply) noexcept nogil:
         """Give a whole reply to its slot. False: it is malformed."""

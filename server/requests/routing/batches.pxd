@@ -1,7 +1,7 @@
 """Commands that go to another node together, with the places of their replies.
 
-Invariants: slots[:answered] are done, and NULL here, unless the batch is orphaned; so are those that were given up. A
-batch is in one list.
+Invariants: a slot that is done, was given up or has moved to another batch is NULL here; an open batch has no such slot
+when it is sent. A batch is in one list.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
@@ -18,7 +18,9 @@ cdef enum BatchState:
 
 
 cdef enum:
-    LANE_PACED = -1                 # of a batch that has one connection's commands; see pacing.pxd
+    # The batches of a negative lane have one connection's commands; see pacing.pxd.
+    LANE_PACED = -1
+    LANE_UNRECORDED = -2
 
 
 cdef struct Batch:
@@ -33,11 +35,9 @@ cdef struct Batch:
     bint writes
     bint newest_reads               # the connection `newest` has a read in it
     bint overtakes                  # a write follows a read of its connection
-    bint unrecorded                 # one of its slots is
     uint64_t tenure                 # the target's newest when it was sent; 0: the target does not record its replies
     uint64_t origin                 # the target's in that tenure
     bint orphaned                   # the target has failed or was deposed: `BatchExchange.resolve` answers the rest
-    bint refused                    # the target has run no command from `answered` on
     int64_t opened_ns               # monotonic
     int64_t sent_ns
     int64_t deadline_ns             # monotonic, of its commands, within a few milliseconds
@@ -46,7 +46,7 @@ cdef struct Batch:
     Slot** slots                    # NULL: was given up
     size_t count
     size_t capacity
-    size_t answered
+    size_t answered                 # the index of the slot that the next reply is for
     const void* newest              # the connection of the newest slot
     Buffer replies                  # from the start of the reply that isn't whole yet
     ReplyScan scan

@@ -38,7 +38,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
         if batch.state == state and (state == BATCH_PARKED or (
             batch.member == member and batch.level == slot.level and batch.protocol == slot.protocol
             and batch.flags == slot.flags and not slot.flags & FLAG_CALL
-            and batch.lane == slot.lane and (slot.lane != LANE_PACED or batch.newest == slot.connection)
+            and batch.lane == slot.lane and (slot.lane >= 0 or batch.newest == slot.connection)
             # The target goes by the batch's deadline, and must not run a command after its own.
             and 0 <= slot.deadline_ns - batch.deadline_ns <= _tolerance_ns(batch)
             # One connection's commands stay together: at the target those of two batches may overtake each other.
@@ -76,13 +76,13 @@ cdef bint batch_add(Batch* batch, Slot* slot, const uint8_t* text, size_t size) 
         return False
     slot.start = batch.text.size - size
     slot.size = size
+    slot.returned = False
     batch.slots[batch.count] = slot
     batch.newest_reads = not slot.writes or (batch.newest_reads and batch.newest == slot.connection)
     batch.overtakes |= slot.writes and batch.newest_reads
     batch.newest = slot.connection
     batch.writes |= slot.writes
     batch.reads |= not slot.writes
-    batch.unrecorded |= slot.unrecorded
     batch.count += 1
     return True
 

@@ -69,6 +69,9 @@ cdef class HeldReplies:
     cdef void hold(self, Connection* c) noexcept nogil
     # Forget what its replies wait for.
     cdef void let_go(self, Connection* c) noexcept nogil
+    # Whether a reply that begins before the offset `end` of its output still has to wait. Only the spans from `span[0]`
+    # on count, which moves behind these replies. `live`: the lease has not expired.
+    cdef bint holds_before(self, const Connection* c, size_t end, bint live, size_t* span) noexcept nogil
     # Send the replies that need not wait any longer.
     cdef void release(self) noexcept nogil
     # Take the result of the syncer's last commit; `release` has to follow.

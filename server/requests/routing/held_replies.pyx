@@ -220,6 +220,14 @@ cdef class HeldReplies:
             c.held.reached += 1
         return False
 
+    cdef bint holds_before(self, const Connection* c, size_t end, bint live, size_t* span) noexcept nogil:
+        cdef const Span* spans = _spans(c)
+        cdef bint held = False
+        while span[0] < _span_count(c) and spans[span[0]].start < end:
+            held = held or spans[span[0]].failure != FAILURE_NONE or not self._is_due(spans + span[0], live)
+            span[0] += 1
+        return held
+
     cdef bint _learn(self, Connection* c) noexcept nogil:
         """Add this node's writes to a session's token, as far as they are confirmed. Returns False if out of memory."""
         cdef size_t i
@@ -323,8 +331,8 @@ cdef class HeldReplies:
             return False
         output_retract(c, span.start)
         c.held.spans.size = first * sizeof(Span)
-        if c.batch.request_id:
-            # These commands have records, and must not get second ones.
+        if c.batch.request_id or c.batch.split:
+            # These commands have records, or their replies were sent ahead: they must not run here again.
             return_batch(c, c.batch.refusal or BATCH_NOT_SERVED)
         return True
 

@@ -5,6 +5,9 @@ The commands of clients with small replies go out again at once, in several batc
 others. Those of a client with large replies *wait* here until it has read the replies that it has. They then go in a
 *paced* batch of their own. Only a few of these are in flight to each node, and short pipelines go first.
 
+A leader also returns a write that Python would run, because it could not record the reply. That client's commands go
+out again in an *unrecorded* batch of their own, and the others as above.
+
 Invariants: a waiting batch has the slots of one connection, which pays for it, and is in no list of the `ForwardQueue`.
 """
 
@@ -26,9 +29,8 @@ cdef class Pacing:
     cdef unsigned int dealt             # connections that were given a lane
     cdef uint64_t paced                 # batches that have had to wait
 
-    # Send on the commands that the target of an unlinked batch has returned, and free it. `withheld`: the first one has
-    # a large reply.
-    cdef void resume(self, Batch* batch, bint withheld) noexcept nogil
+    # Send on the commands slots[answered:end], which the batch's target has returned. `refusal`: a BatchRefusal.
+    cdef void resume(self, Batch* batch, size_t end, int refusal) noexcept nogil
     # Move the waiting batches whose turn has come to the queue. Not within a round.
     cdef void release(self, int64_t now) noexcept nogil
     # Answer a connection's waiting commands with an error. Returns whether it is open, and waits for nothing else.

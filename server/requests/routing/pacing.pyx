@@ -5,13 +5,13 @@ from libc.stdint cimport int64_t
 from libc.string cimport memset
 
 from everwrite.server.requests.connections.connection cimport (
-    OUTPUT_SOFT_BYTES_MAX, SMALL_REPLY_BYTES_MAX, Connection, Slot, has_socket, is_open, monotonic_ns, must_wait,
-    output_waiting,
+    BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER, OUTPUT_SOFT_BYTES_MAX, SMALL_REPLY_BYTES_MAX,
+    Connection, Slot, has_socket, is_open, monotonic_ns, must_wait, output_waiting,
 )
 from everwrite.server.requests.connections.slots cimport answer, charge_run, slots_leave
 from everwrite.server.requests.connections.sockets cimport socket_pause
 from everwrite.server.requests.routing.batches cimport (
-    BATCH_PARKED, LANE_PACED, Batch, batch_add, batch_bytes, batch_for, batch_free,
+    BATCH_PARKED, LANE_PACED, LANE_UNRECORDED, Batch, batch_add, batch_bytes, batch_for, batch_free,
 )
 from everwrite.server.requests.routing.forward_queue cimport NO_MEMORY, ForwardQueue
 from everwrite.server.requests.routing.quorums cimport MEMBERS_MAX
@@ -28,6 +28,15 @@ cdef enum:
 cdef inline Connection* _owner(const Batch* batch) noexcept nogil:
     """The connection of a waiting batch; NULL if it is gone."""
     return batch.slots[0].connection
+
+
+cdef int _lane_for(const Connection* c, int refusal, unsigned int dealt) noexcept nogil:
+    """The lane for a connection's returned commands. `refusal`: why the first of them was returned."""
+    if refusal == BATCH_WOULD_DEFER:
+        return LANE_UNRECORDED
+    if c != NULL and (c.run.reply_bytes > SMALL_REPLY_BYTES_MAX or refusal == BATCH_REPLY_WITHHELD):
+        return LANE_PACED
+    return 1 + <int>(dealt % SPLIT_LANES)
 
 
 cdef bint _has_slot(const Batch* batch, const Slot* slot) noexcept nogil:
@@ -57,25 +66,23 @@ cdef class Pacing:
                 slots_leave(_owner(batch))
             batch_free(batch)
 
-    cdef void resume(self, Batch* batch, bint withheld) noexcept nogil:
+    cdef void resume(self, Batch* batch, size_t end, int refusal) noexcept nogil:
         cdef const Connection* c = NULL
         cdef Batch* held = NULL
         cdef Slot* slot
-        cdef bint large = False
+        cdef int lane = 0
         cdef size_t i
-        for i in range(batch.answered, batch.count):
+        for i in range(batch.answered, end):
             slot, batch.slots[i] = batch.slots[i], NULL
             if slot == NULL:
                 continue
             if slot.connection != c:
                 self._hold(held)
                 c, held = slot.connection, NULL
-                large = c != NULL and (
-                    c.run.reply_bytes > SMALL_REPLY_BYTES_MAX or (withheld and i == batch.answered)
-                )
                 self.dealt += 1
-            slot.lane = LANE_PACED if large else 1 + <int>(self.dealt % SPLIT_LANES)
-            if not large:
+                lane = _lane_for(c, refusal if i == batch.answered else BATCH_REPLIES_FULL, self.dealt)
+            slot.lane = lane
+            if lane != LANE_PACED:
                 self.queue.route_again(batch, slot)
                 continue
             slot.tried = 0  # members may be renumbered while it waits
@@ -86,7 +93,6 @@ cdef class Pacing:
             else:
                 held.member = batch.member
         self._hold(held)
-        self.queue.requeue(batch, False, False)
 
     cdef void _hold(self, Batch* batch) noexcept nogil:
         cdef Batch** link = &self.waiting

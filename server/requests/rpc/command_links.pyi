@@ -41,6 +41,7 @@ class BatchSender:
         text: bytes,
         flags: int,
         tenure: int = 0,
+        clients: bytes = b"",
     ) -> None: ...
 
 @final

@@ -96,7 +96,9 @@ cdef class BatchSender:
         self.calls[token](number, self._name_of(member))
         return True
 
-    def send_batch(self, number, member, level, protocol, int64_t timeout_ns, count, text, int flags, tenure=0):
+    def send_batch(
+        self, number, member, level, protocol, int64_t timeout_ns, count, text, int flags, tenure=0, clients=b""
+    ):
         """Send a batch to a member."""
         cdef int64_t timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
         node = self._name_of(member)
@@ -105,10 +107,10 @@ cdef class BatchSender:
         # A relay of release 0.4 would pass the flag on, and not understand the refusals.
         flags |= 0 if flags & (BLOCKING | RELAY) else BOUNDED
         callers = b"" if self._callers is None else self._callers.of_batch(number, self._place)
-        self.carrier.forward(
-            node,
-            Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure, callers),
+        forward = Forward(
+            number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure, callers, clients
         )
+        self.carrier.forward(node, forward)
 
 
 @cython.final
@@ -151,7 +153,7 @@ cdef class CommandLinks:
             self._sender._callers.served[token] = forward.callers
         if not self._frontend.is_draining and self._frontend.serve_forward(
             token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
-            flags=flags, expires=True, request_id=forward.request_id, tenure=forward.tenure,
+            flags=flags, expires=True, request_id=forward.request_id, tenure=forward.tenure, clients=forward.clients,
         ):
             # At once, even in a write stall, which could outlast the deadline.
             self._frontend.serve()

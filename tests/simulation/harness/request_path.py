@@ -40,6 +40,7 @@ from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.deferred import assemble_intake
 from everwrite.server.runtime.subsystems.redis_server import home_table_of
 from everwrite.server.runtime.subsystems.routing import Routing
+from tests.reference.resp_twin import split_reply
 from tests.simulation.harness.guest_loop import GuestLoop
 from tests.simulation.harness.node import Node
 
@@ -351,8 +352,9 @@ class RequestPath:
 
     def answer(self, connection: int, number: int, replies: bytes, more: bool = False, refused: str = "") -> None:
         if (connection, number) in self._served:
-            self._served.remove((connection, number))
-            self._outputs.append(partial(self._release, replies))
+            if not more:
+                self._served.remove((connection, number))
+            self._outputs.append(partial(self._release, _without_marks(replies)))
         self.perform(self._replicator.forwards.answer(connection, number, replies, more, refused))
 
     def unsent(self, connection: int) -> int:
@@ -373,6 +375,15 @@ class RequestPath:
         admitted, effects = self._replicator.admits_states(self._node.steady, positions)
         self.perform(effects)
         return admitted
+
+
+def _without_marks(answer: bytes) -> bytes:
+    """The replies in the answer to a batch, which may have been split."""
+    replies = []
+    while answer:
+        reply, answer = (b"", answer[6:]) if answer.startswith(b"@") else split_reply(answer)
+        replies.append(reply)
+    return b"".join(replies)
 
 
 def _throw(error: Exception) -> None:

@@ -24,6 +24,7 @@ class Batch(NamedTuple):
     text: bytes
     flags: int
     tenure: int = 0
+    clients: bytes = b""
 
 
 class Leased(Leveled):

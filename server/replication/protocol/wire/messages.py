@@ -341,7 +341,8 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     a key, also for a node of another one; 5: a state to hold; and so on, see request_kinds.py. Each may wait
     `timeout_ms`. `number` is the asking node's name for them. `flags`: see request_flags.py. `sent_us`: when
     the timeout began, as the connection's age at the target (link_clock.pyx); 0: on arrival. `request_id` and `tenure`:
-    see `Frontend.serve_forward`. `callers`: the clients behind the requests (reactor/callers.pxd)."""
+    see `Frontend.serve_forward`. `callers`: the clients behind the requests (reactor/callers.pxd). `clients`: where
+    each one's commands end (routing/shared_batches.pxd)."""
 
     number: Unsigned
     kind: Unsigned
@@ -355,6 +356,7 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     request_id: Unsigned = 0
     tenure: Unsigned = 0
     callers: bytes = b""
+    clients: bytes = b""
 
 
 class Forwarded(msgspec.Struct, array_like=True, frozen=True, tag=19):

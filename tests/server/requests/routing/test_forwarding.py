@@ -38,6 +38,8 @@ class Batch(NamedTuple):
     count: int
     text: bytes
     flags: int
+    tenure: int = 0
+    clients: bytes = b""
 
 
 def bitmap(partitions: set[int]) -> bytes:
