@@ -18,8 +18,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        area: [engine, crash, server, simulation, histories, cluster, deploy, import, backup, apps, kafka, chaos,
-               combination, sanitizers, fuzz, upgrade, docs, bench, performance, newest, lowest]
+        area: [engine, crash, server, simulation, histories, cluster, links, deploy, import, backup, apps, kafka,
+               chaos, combination, sanitizers, fuzz, upgrade, docs, bench, performance, newest, lowest]
         python: ["3.11"]
         include:
           - {area: wheels, python: "3.12"}
