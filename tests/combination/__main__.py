@@ -45,7 +45,7 @@ def parse():
     add("--defaults", action="store_true", help="draw regions of three nodes, which run with default settings")
     add("--steps", type=int, help=f"by default {STEPS}, or {STEPS_WITH_DEFAULTS} with --defaults")
     add("--no-final", action="store_true", help="skip the checks after the last step")
-    add("--busy", action="store_true", help="skip the check that needs spare CPU")
+    add("--busy", action="store_true", help="skip or relax the checks that need spare CPU")
     add("--shrink", type=int, default=0, metavar="RUNS", help="further runs to spend on shortening a failed plan")
     add("--python", default=sys.executable, help="interpreter of the nodes and tools")
     add("--old-python", help="interpreter of the old nodes of a mixed cluster; by default the last release is built")

@@ -46,6 +46,7 @@ class Plan:
     steered: bool = False  # the seed alone draws another plan
     defaults: bool = False  # every region has three nodes, which run with default settings
     witness: str = "absent"
+    cut: str = "none"
 
     def __str__(self):
         modes = ", steered" * self.steered + ", defaults" * self.defaults
@@ -142,6 +143,8 @@ def build(seed, steps, pick, *, defaults=False):
     direct = plan.transport != "kafka"
     if count == 2 and direct and plan.release == "current":
         plan = replace(plan, witness=pick("witness", clusters.WITNESSES))
+    if count > 1 and direct and plan.release == "current" and plan.sizes[0] >= clusters.REPLICAS and one_in(3, "lasts"):
+        plan = replace(plan, cut=pick("cut", clusters.LASTING_CUTS))
     voters = count + (plan.witness == "present")
     scopes = [name for name, scope in data.SCOPES.items() if scope.regions_min <= voters]
     scopes = [name for name in scopes if direct or not data.SCOPES[name].failover]

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from itertools import chain
 
-from tests.combination import checks, scripts, search
+from tests.combination import checks, links, scripts, search
 from tests.combination.cluster import FIRST_REGION, Cluster
 from tests.combination.connection import Failed
 from tests.combination.contents import string
@@ -43,7 +43,7 @@ class Run:
     """One execution of a plan, with its files in `folder`.
 
     Nodes and tools run under `python`, and in a mixed cluster every other node under `old_python`. `timed` adds the
-    check that needs spare CPU. `progress` is called with the name of each phase.
+    checks that need spare CPU. `progress` is called with the name of each phase.
     """
 
     no_fault = nullcontext()
@@ -57,7 +57,7 @@ class Run:
         self.indexed = set()  # the databases whose indexes every node must have
         self.taken_over = set()  # places, since the last checkpoint
         self._folder, self._python, self.old_python = folder, python, old_python
-        self._timed, self._progress = timed, progress
+        self.timed, self._progress = timed, progress
         self._subscribers, self._suspicions = {}, []
         self._failovers = self._failovers_before = self._steps_begun = 0
         self._phase = "setup"
@@ -70,6 +70,8 @@ class Run:
                 self._start(stack)
                 for step in self.plan.steps:
                     self._perform(step)
+                if self.plan.cut != "none":
+                    self.cluster.network.heal(reset=True, lasting=True)
                 for name, check in final.items():
                     self._begin(name)
                     check(self, self._rng(name))
@@ -166,6 +168,12 @@ class Run:
         self._begin("no fault")
         self.load.advance(150)
         checks.checkpoint(self)
+        if plan.cut != "none":
+            self._begin(f"lasting cut: {plan.cut}")
+            self.load.resume()
+            links.cut_for_the_run(self, self._rng("cut"))
+            links.check_progress(self)
+            checks.checkpoint(self)
 
     def _configure(self, rng):
         cluster, lanes, settings = self.cluster, self.plan.lanes, set()
@@ -216,6 +224,8 @@ class Run:
         operation.perform(self, self._rng(step.number), self._fault(step) if step.fault else self.no_fault)
         self.load.advance()
         checks.checkpoint(self)
+        if self.plan.cut != "none":
+            links.check_progress(self, 0)
         self.steps_finished += 1
 
     @contextmanager
@@ -232,11 +242,14 @@ class Run:
             time.sleep(rng.choice([0, rng.uniform(0.3, 1.2)]))
             cluster.note(f"{step.fault}: {[node.name for node in victims]}")
             with ExitStack() as probes:
-                for node in local if masked and self._timed else []:
+                for node in local if masked and self.timed else []:
                     if node not in victims:
                         probes.callback(Probe(self, node).start(0.02).stop)
                 with fault.inject(cluster, victims, rng):
-                    time.sleep(target.seconds)
+                    if fault.leaves_path and step.operation == "none":
+                        links.check_progress(self)
+                    else:
+                        time.sleep(target.seconds)
                     probes.close()
             cluster.note(f"{step.fault} has ended")
 

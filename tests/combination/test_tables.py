@@ -67,5 +67,6 @@ def test_seeds_draw_every_row_in_possible_plans():
         "operation": OPERATIONS, "fault": FAULTS, "target": TARGETS, "type": TYPES, "scope": data.SCOPES,
         "layout": clusters.LAYOUTS, "transport": clusters.TRANSPORTS, "release": clusters.RELEASES,
         "witness": clusters.WITNESSES, "consumer": clusters.CONSUMERS, "lifetime": data.LIFETIMES + data.EVICTIONS,
+        "cut": clusters.LASTING_CUTS,
     }  # fmt: skip
     assert not {f"{table}={row}" for table, rows in tables.items() for row in rows} - drawn

@@ -10,6 +10,8 @@ TRANSPORTS = ("direct", "wide area", "kafka")
 RELEASES = ("current", "mixed")
 CONSUMERS = ("feed", "sink")
 WITNESSES = ("absent", "present")
+# Of a node in the first region, from the first step to the last.
+LASTING_CUTS = ("leader's uplink", "gateway's uplink", "one link")
 REPLICAS = 3
 # The rows that a plan with default settings may draw. Each of its regions has three nodes.
 DEFAULT_ROWS = {

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from everwrite.fs.files import PosixFiles
 from tests.cluster.frozen_clients import frozen_clients
+from tests.combination import links
 from tests.combination.connection import NEAR_FULL_DISK, Connection, Failed
 from tests.combination.findings import Stuck, until
 from tests.combination.network import SLOW
@@ -41,9 +42,14 @@ def _home(cluster, rng):
     return until(lambda: cluster.up(cluster.automatic_home()), "the automatic home is in a region that is up")
 
 
+def _has_gateways(shape):
+    return shape.nodes >= REPLICAS and shape.regions > 1 and shape.direct
+
+
 TARGETS = {
     "leader": Target(lambda cluster, rng: [cluster.leader()], lambda shape: shape.nodes >= REPLICAS, 4),
     "follower": Target(_follower, lambda shape: shape.nodes >= REPLICAS, 2),
+    "gateway": Target(lambda cluster, rng: [links.gateway(cluster)], _has_gateways, 7),
     "region": Target(lambda cluster, rng: cluster.up(rng.choice(cluster.up()).region), lambda shape: True, 3),
     "home": Target(_home, lambda shape: shape.automatic, 11),
     "witness": Target(lambda cluster, rng: [cluster.witness], lambda shape: shape.witness, 7),
@@ -55,17 +61,20 @@ class Fault(NamedTuple):
     needs: Callable  # (shape, name of the target) -> bool
     masked: bool  # at a leader, it causes no error for clients of the other nodes
     loses_votes: bool  # the victim may get a new store
+    leaves_path: bool  # all nodes still reach each other, so replication and homed writes must resume during it
 
 
 FAULTS = {}
 
 
-def fault(name, needs=lambda shape, target: True, *, masked=False, loses_votes=False, at_witness=False):
+def fault(
+    name, needs=lambda shape, target: True, *, masked=False, loses_votes=False, at_witness=False, leaves_path=False
+):
     def is_possible(shape, target):
         return needs(shape, target) and (at_witness or target != "witness")
 
     def register(function):
-        FAULTS[name] = Fault(contextmanager(function), is_possible, masked, loses_votes)
+        FAULTS[name] = Fault(contextmanager(function), is_possible, masked, loses_votes, leaves_path)
         return function
 
     return register
@@ -127,6 +136,39 @@ def cut_one_link(cluster, victims, rng):
     cluster.network.block(pairs | {pair[::-1] for pair in pairs})
     yield
     cluster.network.heal(reset=rng.random() < 0.7)
+
+
+def _has_detours(shape, target):
+    return target in ("leader", "follower", "gateway") and shape.finalized
+
+
+def _has_far_detours(shape, target):
+    return _has_detours(shape, target) and _has_gateways(shape)
+
+
+def lost_links(choose, cluster, victims, rng):
+    """One node loses the links that `choose` gives, both ways or one way, silently or by a firewall's refusals."""
+    [node] = victims
+    links.cut(cluster, node, choose(cluster, node, rng), rng)
+    yield
+    cluster.network.heal(reset=rng.random() < 0.5)
+
+
+def _site(cluster, node, rng):
+    region = rng.choice(links.uplink(cluster, node)).region
+    return [each for each in cluster.processes if each.region == region]
+
+
+def _neighbour(cluster, node, rng):
+    return [rng.choice([each for each in cluster.nodes if each.region == node.region and each is not node])]
+
+
+for _name, _needs, _choose in (
+    ("lost uplink", _has_far_detours, lambda cluster, node, rng: links.uplink(cluster, node)),
+    ("lost site", _has_far_detours, _site),
+    ("lost neighbour", _has_detours, _neighbour),
+):
+    fault(_name, _needs, leaves_path=True)(partial(lost_links, _choose))
 
 
 @fault("slow links", has_links, at_witness=True)
