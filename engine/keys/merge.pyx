@@ -15,7 +15,7 @@ from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_re
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_BLOOM, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Head, Lifetimes,
+    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Head, Lifetimes,
     Replacement, Row, Sum, TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context,
     head_count, head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot,
     put_expiry_key, reset_row,
@@ -65,7 +65,7 @@ cdef enum:
         | 1 << PART_LIFETIMES
     )
     LIFETIMES_MANIFEST_VERSION = 4
-    BLOOM_MANIFEST_VERSION = 4      # also for all later kinds
+    RECENT_KINDS_MANIFEST_VERSION = 4
     PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
 
 
@@ -212,8 +212,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if ends_apart.size or (keys.head.has_lifetimes and has_ends_apart(&keys.head)):
         status = status if status < 0 else follow_ends_apart(keys, change, buffer_slice(&ends_apart))
         buffer_free(&ends_apart)
-    if keys.head.collection_count and keys.head.collections[keys.head.collection_count - 1].kind >= KIND_BLOOM:
-        keys.lsm.format_version = max(keys.lsm.format_version, <int>BLOOM_MANIFEST_VERSION)
+    if keys.head.collection_count and TRAITS[keys.head.collections[keys.head.collection_count - 1].kind].recent:
+        keys.lsm.format_version = max(keys.lsm.format_version, <int>RECENT_KINDS_MANIFEST_VERSION)
     if status >= 0 and keys.notes.losers.size:
         status = (<DataType>DATA_TYPES[keys.notes.losers_kind]).note_losers(keys, change)
     if status >= 0 and keys.head.collection_count:

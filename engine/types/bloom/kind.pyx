@@ -15,7 +15,7 @@ from everwrite.util.coding cimport Slice
 cdef class BloomType(DataType):
     """An element is a block of fingerprints, or the parameters; see filters.pxd."""
 
-    name, redis_name, traits = "bloom", "MBbloom--", "joined large tallied"
+    name, redis_name, traits = "bloom", "MBbloom--", "joined large tallied recent"
     rule = "Bloom filter: the union of all additions that no delete has seen; the value is their number"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:
