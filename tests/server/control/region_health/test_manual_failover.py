@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 import trio
-from click.testing import CliRunner
 from trio.testing import MockClock
 
 from everwrite.server.control.region_health.alerting import Notice
@@ -19,7 +18,6 @@ from everwrite.server.control.region_health.health import Finding, Health, Healt
 from everwrite.server.control.region_health.manual_failover import Failing
 from everwrite.server.control.region_health.plan import Action, Situation, failing_obstacles, plan
 from everwrite.server.control.region_health.rpo import Missed
-from everwrite.server.tools.cmdline import health as health_command
 from tests.server.control.region_health.test_alerting import Ledger, Told
 from tests.server.services.web.test_app import call
 from tests.support.doubles.fake_node import FakeNode
@@ -165,17 +163,6 @@ def test_the_plan_of_a_restoration_tells_what_ends() -> None:
     away = replace(both, away=["ap"])
     assert not plan(Action.RESTORE, "ap", None, away)["possible"]
     assert plan(Action.RESTORE, "ap", None, replace(away, drained={}))["possible"]
-
-
-def test_a_region_that_is_well_and_drained_is_shown_as_that(monkeypatch: pytest.MonkeyPatch) -> None:
-    regions = [
-        {"region": name, "state": "healthy", "seconds": 9.0, "reasons": [], "drained_to": to}
-        for name, to in (("ap", "eu"), ("eu", None))
-    ]
-    monkeypatch.setattr(health_command, "call_node", lambda *_arguments: {"regions": regions, "events": []})
-    _, apac, europe = CliRunner().invoke(health_command.health).output.splitlines()
-    assert apac.endswith("drained to eu, and gets no new clients")
-    assert europe.split() == ["eu", "healthy", "9", "s"]
 
 
 @pytest.mark.parametrize(("count", "said"), [(0, "no write was unreplicated"), (3, "3 writes were unreplicated")])

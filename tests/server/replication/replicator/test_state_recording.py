@@ -13,7 +13,8 @@ from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.state_recording import TURN_SECONDS, StateRecording
+from everwrite.server.replication.replicator.replication import Replicator
+from everwrite.server.replication.replicator.state_recording import TURN_SECONDS
 from tests.support.compiled import patch_compiled
 from tests.support.replication import Network, Node, RingMemory
 from tests.support.sampling import seeds
@@ -148,7 +149,7 @@ def test_a_resync_without_the_turn_sends_far_less_than_its_window(monkeypatch):
 
 
 def test_without_records_the_gateway_resyncs_its_replicas(monkeypatch):
-    monkeypatch.setattr(StateRecording, "enable", lambda _self: None)
+    monkeypatch.setattr(Replicator, "_can_record", lambda _self: False)
     cluster = Regions()
     cluster.return_until(KEYS // 2)
     cluster.converge()

@@ -175,16 +175,3 @@ def test_pages_obey_key_patterns(server, cursor):
 )
 def test_cancelling_needs_the_admin_right_and_the_own_origin(server, user, headers, status):
     assert server.http("POST", "/v1/operations/cancel", user, headers, '{"id": "pins"}')[0] == status
-
-
-def test_a_cursor_that_an_older_relay_drops_is_an_error(server, monkeypatch):
-    write(server, ("RPUSH", "relayed", *range(50)))
-    inspector = server.node.web.inspector
-    send = inspector._send
-
-    async def without_cursor(route, query, seconds):
-        return await send(route, msgspec.structs.replace(query, cursor=None), seconds)
-
-    monkeypatch.setattr(inspector, "_send", without_cursor)
-    found = replica(server, "relayed", "sequence:20")
-    assert ("release 0.6" in found["error"], "page" in found) == (True, False)

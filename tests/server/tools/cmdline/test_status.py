@@ -158,6 +158,12 @@ def test_a_plain_wait_fails_for_a_home_that_cannot_fail_over(run):
     assert [run([found], "--wait=0", *more)[0] for more in ([], ["--ignore=failover"])] == [1, 0]
 
 
+def test_a_region_that_is_well_and_drained_is_shown_as_that(run):
+    answer = cluster()
+    answer["regions"][1]["drained_to"] = "eu"
+    assert "us      healthy, drained to eu  " in run([answer])[1]
+
+
 def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
     code, out, _ = run([cluster(replace(WELL, missing_writes=["node eu/eu-0 lacks earlier writes"]))], "--wait=0")
     assert code == 1
