@@ -74,6 +74,8 @@ class Dialler:
         """The connection, or the attempt to make one, has ended: plan the next."""
         if not self._stopped and self._wants(peer):
             peer.redial_at = now + peer.backoff(self._settings, self._rng)
+            if peer.unanswered_since is None and peer.retry_soon:
+                peer.unanswered_since = now  # a flapping link spends most of its time in the back-off
 
     def hurry(self, now: float, peer: Peer) -> None:
         """The peer is there: don't sit out the back-off."""

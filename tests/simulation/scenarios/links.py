@@ -39,6 +39,7 @@ class LinkScenario(ClusterScenario):
         plan = super().make_plan()
         self.witness = WitnessSite(self.world) if plan.regions == 2 else None
         self.lasting: list[Cut] = []
+        self._unheld: list[str] = []  # the beginnings of the roles that are not watched
         return plan
 
     def make_node(self, disk: Disk) -> FailoverNode:
@@ -113,6 +114,8 @@ class LinkScenario(ClusterScenario):
         for number in range(rounds):
             self.world.after(number * period, cut.apply, self.network)
             self.world.after(number * period + down_seconds, cut.heal, self.network)
+        # Each reset ends the connection of whichever gateway follows the node, so no holder could keep that role.
+        self._unheld = [f"gateway for {node} " for node in cut.near if cut.how.startswith("refused")]
         self._observe(f"during {cut}, for {down_seconds:g} s in every {period:g} s", rounds * period)
 
     def _observe(self, phase: str, seconds: float) -> None:
@@ -155,7 +158,7 @@ class LinkScenario(ClusterScenario):
         node.path.send_pipeline(commands, Level.ONE, node.settings.request_timeout, done)
 
     def _watch_roles(self) -> None:
-        self.seen.held(self.roles())
+        self.seen.held({role: name for role, name in self.roles().items() if not role.startswith((*self._unheld,))})
         self.world.after(0.25, self._watch_roles)
 
     def roles(self) -> dict[str, str]:
