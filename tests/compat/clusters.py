@@ -16,7 +16,7 @@ from typing import Any
 import everwrite
 from everwrite.server.common.settings.version import software_version
 from tests.cluster.contention import contending
-from tests.cluster.processes import HOST, Node, Region, http_get
+from tests.cluster.processes import HOST, Node, Region, add_witness, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.cluster.quorum_load import Client, NotApplied, Unknown
 from tests.compat.releases import PREVIOUS_RELEASE
@@ -33,25 +33,44 @@ UPGRADE_PATH = "one release at a time"
 @contextmanager
 def two_regions(folder: Path, python: str, home_nodes: int, away_nodes: int) -> Iterator[tuple[Region, Region]]:
     """The running regions `home` and `away`, founded under an interpreter."""
-    home = Region(folder, home_nodes, *BUCKETS, name="home")
-    away = Region(folder, away_nodes, *BUCKETS, name="away", beside=[home])
-    try:
-        start_on(python, home.nodes + away.nodes)
-        for region in (home, away):
-            region.wait_whole()
+    home, away = regions = _regions(folder, home_nodes, away_nodes)
+    with _running(python, regions):
         yield home, away
+
+
+@contextmanager
+def two_regions_and_witness(folder: Path, python: str) -> Iterator[tuple[Region, Region, Node]]:
+    """As `two_regions`, with three nodes each and a witness."""
+    home, away = regions = _regions(folder, 3, 3)
+    witness = add_witness(folder, regions)
+    with _running(python, regions, witness):
+        yield home, away, witness
+
+
+def _regions(folder: Path, home_nodes: int, away_nodes: int) -> list[Region]:
+    home = Region(folder, home_nodes, *BUCKETS, name="home")
+    return [home, Region(folder, away_nodes, *BUCKETS, name="away", beside=[home])]
+
+
+@contextmanager
+def _running(python: str, regions: list[Region], *others: Node) -> Iterator[None]:
+    try:
+        start_on(python, [*others, *(node for region in regions for node in region.nodes)])
+        for region in regions:
+            region.wait_whole()
+        yield
     finally:
-        home.end()
-        away.end()
+        for each in (*regions, *others):
+            each.end()
 
 
 def start_on(python: str, nodes: list[Node]) -> None:
-    """Start nodes together under an interpreter, and wait for their `/readyz`."""
+    """Start nodes together under an interpreter, and wait for their `/readyz`, or a witness's `/livez`."""
     for node in nodes:
         node.python = python
         node.launch()
     for node in nodes:
-        node.wait_ready()
+        node.background.wait_ready([node.http_port], "/livez" if node.region == "witness" else "/readyz")
 
 
 def stop(node: Node) -> None:
@@ -73,9 +92,9 @@ def cluster_versions(nodes: list[Node]) -> set[tuple[str, bool]]:
     return {(each["cluster_version"], each["finalized"]) for each in reports}
 
 
-def finalize(nodes: list[Node], version: str = PREVIOUS_RELEASE) -> None:
-    """Finalize an upgrade, which must still be reversible and have this cluster version."""
-    assert cluster_versions(nodes) == {(version, False)}
+def finalize(nodes: list[Node]) -> None:
+    """Finalize an upgrade, which must still be reversible."""
+    assert cluster_versions(nodes) == {(PREVIOUS_RELEASE, False)}
     tool(nodes[0], "upgrade finalize")
     eventually(lambda: cluster_versions(nodes) == {(CURRENT_RELEASE, True)}, what="every node is finalized")
 

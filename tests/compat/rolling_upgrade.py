@@ -1,8 +1,9 @@
 """A rolling upgrade, its rollback and its finalization under load: `python -m tests.compat.rolling_upgrade`.
 
-Two regions of three go from the previous release to the current code, back, and forward again, one node at a time.
-Clients run transactions, sessions and quorum requests throughout. At each checked stage all features must work between
-all nodes. At the end, every node must hold every acknowledged write once, and all stores must be equal.
+Two regions of three and their witness go from the previous release to the current code, back, and forward again, one
+node at a time. Clients run transactions, sessions and quorum requests throughout. At each checked stage all features
+must work between all nodes. At the end, every node must hold every acknowledged write once, and all stores must be
+equal.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 from typing import Any
@@ -36,7 +38,7 @@ from tests.compat.clusters import (
     stop,
     stop_and_compare,
     tool,
-    two_regions,
+    two_regions_and_witness,
 )
 from tests.compat.feature_checks import FeatureChecks
 from tests.compat.ownership_checks import OwnershipChecks
@@ -44,9 +46,14 @@ from tests.compat.releases import PREVIOUS_RELEASE, build_release, package_path
 from tests.compat.session_load import FeatureSessionLoad
 from tests.compat.transaction_load import TransactionLoad
 from tests.golden.make_release import read_files
-from tests.golden.transcripts import mismatches, write_merge_rules, write_runs, write_types
+from tests.golden.ownership import operate
+from tests.golden.transcripts import await_transcript, mismatches, send, write_merge_rules, write_runs, write_types
+from tests.golden.witnessed import document, witness_votes
 from tests.support import eventually
 from tests.support.sampling import FIRST_SEED
+
+# Its home fails over automatically, so it needs a lease from the other region or from the witness.
+LEASED = "leased:"
 
 
 class Upgrade:
@@ -99,6 +106,7 @@ class Upgrade:
         check_linearizable(self.home, self._seed)
         self._features.check_stage()
         self.ownership.check_stage()
+        self._check_witness(stage)
         self._check_releases()
 
         def clients_have_advanced() -> bool:
@@ -108,6 +116,11 @@ class Upgrade:
 
         eventually(clients_have_advanced, seconds=TIMEOUT_SECONDS + self._writes)
         print(f"{stage}: {'; '.join(map(str, self.transactions))}", flush=True)
+
+    def _check_witness(self, stage: str) -> None:
+        for node in self.nodes:
+            eventually(partial(witness_votes, node), seconds=TIMEOUT_SECONDS, what=f"{node.name} sees the witness vote")
+            await_transcript(node, [[f"SET {LEASED}{node.name} '{stage}'", "OK"]])
 
     def _check_releases(self) -> None:
         versions = {self.old: f"{PREVIOUS_RELEASE}.0", sys.executable: software_version()}
@@ -126,6 +139,18 @@ def check_finalizing_is_refused(asked: Node, because_of: Node) -> None:
     assert outcome.returncode, outcome
     assert because_of.name in outcome.stdout + outcome.stderr, outcome
     assert cluster_versions([asked]) == {(PREVIOUS_RELEASE, False)}
+
+
+def check_the_witness_decides(home: Region, away: Region) -> None:
+    """Check that the home of `LEASED` fails over with the witness's vote, and keeps its keys."""
+    survivor = away.nodes[0]
+    await_transcript(home.nodes[0], [[f"SET {LEASED}kept yes", "OK"]])
+    await_transcript(survivor, [[f"GET {LEASED}kept", "yes"]])
+    eventually(lambda: "failover" not in document(survivor, "/v1/cluster")["failing_checks"], seconds=TIMEOUT_SECONDS)
+    for node in home.nodes:
+        node.end()
+    eventually(lambda: send(survivor, f"APPEND {LEASED}kept ''") == [3], seconds=TIMEOUT_SECONDS, what="a failover")
+    start_on(sys.executable, home.nodes)
 
 
 def check_backups_restore_on(old: str, node: Node) -> None:
@@ -177,7 +202,9 @@ def check_no_way_back(old: str, node: Node, peer: Node) -> None:
 
 def run(folder: Path, old: str, writes: int, seed: int) -> None:
     """Run the upgrade in `folder`. Raises AssertionError if a guarantee is violated."""
-    with two_regions(folder, old, 3, 3) as (home, away):
+    with two_regions_and_witness(folder, old) as (home, away, witness):
+        eventually(lambda: witness_votes(home.nodes[0]), seconds=TIMEOUT_SECONDS, what="the witness votes")
+        operate(home.nodes[0], f"home move {LEASED} home --failover automatic")
         upgrade = Upgrade(home, away, old, writes, seed)
         new, nodes = sys.executable, upgrade.nodes
         with upgrade.under_load():
@@ -185,17 +212,17 @@ def run(folder: Path, old: str, writes: int, seed: int) -> None:
             upgrade.restart_on(new, home.nodes)
             upgrade.check_stage("one region upgraded")
             check_finalizing_is_refused(nodes[0], nodes[-1])
-            upgrade.restart_on(new, away.nodes)
+            upgrade.restart_on(new, [witness, *away.nodes])
             upgrade.check_stage("all upgraded")
             check_backups_restore_on(old, nodes[0])
 
             # The old nodes are a minority in one region, and a majority in the other.
             upgrade.restart_on(old, nodes[1::2])
             upgrade.check_stage("both regions mixed")
-            upgrade.restart_on(old, nodes[::2])
+            upgrade.restart_on(old, [*nodes[::2], witness])
             upgrade.check_stage("rolled back")
 
-            upgrade.restart_on(new, nodes)
+            upgrade.restart_on(new, [witness, *nodes])
             stop(nodes[-1])
             check_finalizing_is_refused(nodes[0], nodes[-1])
             start_on(new, nodes[-1:])
@@ -203,6 +230,7 @@ def run(folder: Path, old: str, writes: int, seed: int) -> None:
             tool(nodes[-1], "upgrade finalize")  # it is idempotent
             upgrade.check_stage("finalized")
         upgrade.ownership.hand_back()
+        check_the_witness_decides(home, away)
         check_no_way_back(old, nodes[-1], nodes[-2])
         keys = stop_and_compare([home, away], *(client.check_store for client in upgrade.clients))
     print(f"ok: {len(nodes)} nodes converged on {keys} keys; no transaction was lost, doubled or partial")

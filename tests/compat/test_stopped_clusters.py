@@ -11,12 +11,12 @@ import pytest
 
 from tests.cluster.processes import Node
 from tests.compat import clusters
-from tests.compat.clusters import UPGRADE_PATH, check_replication, start_on, stop, two_regions
+from tests.compat.clusters import UPGRADE_PATH, check_replication, cluster_versions, start_on, stop, two_regions
 from tests.compat.feature_checks import FeatureChecks
 from tests.compat.ownership_checks import OwnershipChecks
 from tests.compat.releases import OLDER_RELEASES, PREVIOUS_RELEASE, RELEASES, build_release
 from tests.golden.make_release import read_keys, write_keys
-from tests.golden.transcripts import await_transcript, write_merge_rules
+from tests.golden.transcripts import await_transcript, write_runs
 from tests.golden.upgraded import default_hash
 from tests.support import eventually
 from tests.support.sampling import FIRST_SEED
@@ -66,21 +66,15 @@ def test_a_stopped_cluster_starts_with_all_data(release: str, tmp_path: Path) ->
         clusters.check_http(nodes, "started")
         clusters.check_linearizable(home, FIRST_SEED)
         features.check_stage()
-        clusters.finalize(nodes, "0.4" if release in OLDER_RELEASES else release)
+        clusters.finalize(nodes)
         if ownership:
             ownership.check_stage()
             ownership.hand_back()
         clusters.stop_and_compare([home, away])
 
 
-@pytest.mark.parametrize(
-    ("founded", "finalized", "version", "expected"),
-    [("0.4", False, "0.4", "everwrite"), ("0.4", True, "0.5", "everwrite"), ("0.5", False, "0.5", "redis")],
-    ids=["never finalized", "finalized on 0.5", "founded on 0.5"],
-)
-def test_a_cluster_rolls_back_and_keeps_its_hash(
-    founded: str, finalized: bool, version: str, expected: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize(("founded", "expected"), [("0.4", "everwrite"), ("0.5", "redis")])
+def test_a_stopped_cluster_rolls_back_and_keeps_its_hash(founded: str, expected: str, tmp_path: Path) -> None:
     def restart_on(python: str, stage: str) -> None:
         for node in nodes:
             stop(node)
@@ -91,16 +85,16 @@ def test_a_cluster_rolls_back_and_keeps_its_hash(
         check_keys(nodes, replies)
         assert {default_hash(node) for node in nodes} == {expected}
 
-    old, replies = str(build_release("0.5")), dict[str, Any]()
+    old, replies = str(build_release(PREVIOUS_RELEASE)), dict[str, Any]()
     with two_regions(tmp_path, str(build_release(founded)), 1, 1) as (home, away):
         nodes = home.nodes + away.nodes
-        restart_on(old, "released")
-        if finalized:
-            clusters.tool(nodes[0], "upgrade finalize", old)
-        restart_on(sys.executable, "upgraded")
+        home.stop()
+        away.stop()
+        start_on(sys.executable, nodes)
+        check_replication(nodes, "started")
         restart_on(old, "rolled-back")
         restart_on(sys.executable, "again")
-        clusters.finalize(nodes, version)
+        clusters.finalize(nodes)
         restart_on(sys.executable, "finalized")
 
         stop(nodes[1])
@@ -112,7 +106,7 @@ def test_a_cluster_rolls_back_and_keeps_its_hash(
 
 @pytest.mark.parametrize("release", OLDER_RELEASES)
 @pytest.mark.parametrize("index", [2, 3], ids=["one of three", "alone in its region"])
-def test_a_node_that_skips_a_release_is_refused_and_can_go_on(release: str, index: int, tmp_path: Path) -> None:
+def test_a_node_that_skips_a_release_is_refused_until_all_stop(release: str, index: int, tmp_path: Path) -> None:
     with two_regions(tmp_path, str(build_release(release)), 3, 1) as (home, away):
         nodes = home.nodes + away.nodes
         mistaken = nodes[index]
@@ -125,17 +119,38 @@ def test_a_node_that_skips_a_release_is_refused_and_can_go_on(release: str, inde
         check_replication([node for node in nodes if node is not mistaken], "refused")
         replies |= written_at(nodes[0], "meanwhile")
         assert not any(peer["connected"] for peer in (home.statuses() + away.statuses())[index]["peers"])
-        stop(mistaken)
+        home.stop()
+        away.stop()
 
-        start_on(str(build_release(PREVIOUS_RELEASE)), [mistaken])
-        check_replication(nodes, "returned")
-        replies |= written_at(mistaken, "after")
-        if release != "0.1":
-            # The mistake must not have enabled formats that the older nodes cannot decode.
-            transcript = write_merge_rules(mistaken, "after")
-            for node in nodes:
-                await_transcript(node, transcript)
-        check_replication(nodes, "written")
+        start_on(sys.executable, nodes)
+        check_replication(nodes, "started")
         check_keys(nodes, replies)
         assert not (mistaken.folder / "data" / "damaged").exists()
         clusters.stop_and_compare([home, away])
+
+
+def test_a_node_that_skips_a_finalization_is_refused_and_can_go_back(tmp_path: Path) -> None:
+    old = str(build_release(PREVIOUS_RELEASE))
+    with two_regions(tmp_path, str(build_release(OLDER_RELEASES[-1])), 1, 1) as (home, away):
+        peer, mistaken = nodes = home.nodes + away.nodes
+        check_replication(nodes, "founded")
+        for node in nodes:
+            stop(node)
+            start_on(old, [node])
+        stop(mistaken)
+        mistaken.python = sys.executable
+        mistaken.start()
+        eventually(lambda: "upgrade finalize" in mistaken.background.output(), what="the log names the missing step")
+        replies, transcript = written_at(mistaken, "refused"), write_runs(mistaken, "refused")
+        assert not any(each["connected"] for each in away.statuses()[0]["peers"])
+        assert cluster_versions([peer]) == {(OLDER_RELEASES[-1], False)}
+        stop(mistaken)
+
+        start_on(old, [mistaken])
+        check_replication(nodes, "returned")
+        clusters.tool(peer, "upgrade finalize", old)
+        stop(mistaken)
+        start_on(sys.executable, [mistaken])
+        check_replication(nodes, "upgraded")
+        check_keys(nodes, replies)
+        await_transcript(peer, transcript)
