@@ -85,7 +85,7 @@ class Dialler:
     def probe(self, now: float, peer: Peer, *, since: float) -> None:
         """Test the link to a peer that has given no answer `since` then, unless that is being done anyway."""
         if peer.receiver is None and peer.unanswered_since is None and peer.address is not None:
-            peer.unanswered_since = since
+            peer.unanswered_since = max(since, self._first_at.get(peer, since))
             self.arrange(now)
 
     def retry(self, now: float, peer: Peer, patience: float) -> None:
@@ -98,7 +98,10 @@ class Dialler:
     def answered(self, peer: Peer) -> bool:
         """A dial has succeeded. Returns whether its connection is to be used."""
         peer.unanswered_since = None
-        return not peer.probed or self._follows(peer)
+        if peer.probed and not self._follows(peer):
+            peer.note_probe()
+            return False
+        return True
 
     def _wants(self, peer: Peer) -> bool:
         return peer.address is not None and (peer.unanswered_since is not None or self._follows(peer))

@@ -133,6 +133,10 @@ class Peer:
         assert self.address is not None, "only a peer with an address is dialled"
         return self.address
 
+    def note_probe(self) -> None:
+        """A probe has succeeded, so the next dial goes to the same address, without a back-off."""
+        self._connections_at_dial, self.attempts = None, 0
+
     def matches(self, identity: Identity) -> bool:
         """Whether a node of this identity may be this peer."""
         return identity.region == self.region and (self.any_node or identity.node == self.node)

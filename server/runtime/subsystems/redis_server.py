@@ -89,7 +89,7 @@ class RedisServer:
         router = Router(
             config.region,
             core.replicator.hubs,
-            detours=lambda: core.replicator.monitor.detours,
+            detours=lambda: core.replicator.monitor.message_detours,
             withheld=residency.withheld,
             has_rules=lambda: residency.active,
             on_overuse=note,

@@ -62,6 +62,8 @@ class LinkMonitor:
     graph: LinkGraph = field(default_factory=LinkGraph)
     # By REGION/NODE, or NODE within the region: the neighbour that relays to a node in place of a lost link.
     detours: dict[str, str] = field(default_factory=dict)
+    # The same for pub/sub, which needs a connection that the other region has dialled: for any lost link.
+    message_detours: dict[str, str] = field(default_factory=dict)
     faults: int = 0
 
     def __post_init__(self) -> None:
@@ -132,13 +134,13 @@ class LinkMonitor:
             self.reports.flood(now)
         if not stirred and now < self._due_at:
             return False
-        before, self._due_at = (self.graph, self.detours, self.faults), math.inf
+        before, self._due_at = (self.graph, self.detours, self.message_detours, self.faults), math.inf
         reports, region = self.reports.by_place.items(), self.own.region
         self.fitness.neighbours = {place.node: each.faults for place, each in reports if place.region == region}
         if self._is_enabled and not self._is_calm() and self._has_come(now, self._paced_until):
             self._paced_until = now + PACE_SECONDS * self.membership.peers.many
             self._review(now)
-        return (self.graph, self.detours, self.faults) != before
+        return (self.graph, self.detours, self.message_detours, self.faults) != before
 
     def _is_calm(self) -> bool:
         """Whether no link is lost or in doubt, nor was at the last review."""
@@ -288,6 +290,9 @@ class LinkMonitor:
                 self.faults |= (Fault.NO_NEIGHBOUR if is_near else far_fault).value
             if place in peers and (lasts or not is_near):
                 self.detours[called(region, peers[place])] = vias[place]
+        far = {end.region for end in ends} - {region}
+        spare = {str(peers[place]): vias[place] for place in sorted(vias) if place.region in far and place in peers}
+        self.message_detours = spare | self.detours
 
     def _note_faults(self, now: float) -> None:
         self.reports.publish(now, faults=self.fitness.own)

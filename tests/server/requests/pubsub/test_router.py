@@ -30,7 +30,7 @@ class Node(replication.Node):
         super().boot()
         self.heard: list[Publication] = []
         self.router = Router(
-            self.identity.region, self.replicator.hubs, detours=lambda: self.replicator.monitor.detours
+            self.identity.region, self.replicator.hubs, detours=lambda: self.replicator.monitor.message_detours
         )
         self.replicator.pubsub = self.router
 
