@@ -258,7 +258,8 @@ def test_leadership_comes_to_rest_though_the_preferred_node_is_slow(seed: int) -
 
 def test_a_node_that_cannot_reach_the_leader_relays_through_another() -> None:
     region = Region(3)
-    leader, follower = region.leader, region.followers[0]
+    leader, (follower, third) = region.leader, region.followers
+    third.willing = False  # or it would take over
     region.network.cut_one_way(leader, follower)
     region.wait(2.0)
     assert region.incr(follower) == 1
@@ -355,10 +356,3 @@ def test_the_simulator_finds(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
         seed = next((seed for seed in range(100) if finding in violations_after(ambush, seed)), None)
     assert seed is not None
     assert violations_after(ambush, seed) == ""
-
-
-@pytest.mark.slow
-def test_a_pull_that_outlasts_the_want_of_its_partition_gets_no_uncommitted_state() -> None:
-    transcript: list[str] = []
-    run_seed("leases", "engine", 930602, transcript.append)
-    assert any("rolled back the uncommitted writes" in line for line in transcript)

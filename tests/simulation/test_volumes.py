@@ -429,6 +429,7 @@ def assert_both_runs_survive(region, nodes):
 def test_a_repeated_origin_that_a_peer_has_taken_loses_no_write(role, author_returns):
     region, first, second, third = started()
     node, other = (first, second) if role == "leader" else (second, first)
+    node.willing = False  # the oracle knows acknowledged writes by their dots, which the renaming changes
     clash_behind_a_partition(region, node, [other], [third])
     assert region.incr(region.leader) == 2
     if not author_returns:

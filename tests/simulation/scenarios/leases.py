@@ -78,6 +78,7 @@ class LeaseNode(ShardNode):
         self.version = RingMemory()
         self.draining = False
         self.willing = True
+        self._declines_until = 0.0
         # Seconds for which it is going to pause in the middle of one of its next steps.
         self.trap = 0.0
         self._interrupted = 0  # 1 while the first of `missed` is the rest of a step
@@ -101,7 +102,14 @@ class LeaseNode(ShardNode):
         super().begin()
         self.draining = False
         self.scenario.judge.leaders_changed(self, LeadersChanged())
-        self.replicator.fitness.checks.append(lambda: Fault.STOPPING.when(self.draining or not self.willing))
+        self.replicator.fitness.checks.append(self._faults)
+
+    def _faults(self) -> int:
+        declines = self.world.now < self._declines_until
+        return Fault.STOPPING.when(self.draining or not self.willing) | Fault.DISK_FULL.when(declines)
+
+    def decline_for(self, seconds: float) -> None:
+        self._declines_until = self.world.now + seconds
 
     def told(self, effect: Effect) -> None:
         super().told(effect)
@@ -396,6 +404,8 @@ class LeaseScenario(ShardScenario):
         # By then the minority's promises have expired.
         lead = 1.5 if what == "amnesia" else self.random.choice((0.0, 0.0, 0.0, 1.5))
         self.cut_off(leader, minority, lead + 3.0)
+        for holder in holders if lead else ():
+            holder.decline_for(lead + 0.3)  # or the leader would hand over before the strike
         self.world.after(lead, self.traps.__setitem__, key, partial(self._strike, what, key, holders))
         for _ in range(4):
             self.world.after(lead + self.random.random() * 0.2, self.send, key, leader)
