@@ -159,6 +159,17 @@ def test_writes_that_arrive_by_another_path_are_no_lag():
     assert max(lags(node, "eu")) <= 1.0
 
 
+def test_a_node_without_an_uplink_shows_the_lag_of_its_detour():
+    network = regions_of(2, ("us", "eu"))
+    node = network.nodes["us-a"]
+    network.cut("us-a", "eu-a")
+    network.cut("us-a", "eu-b")
+    write_for(network, node, 30)
+    assert max(lags(node, "eu")) < 5.0
+    network.run(5.0)
+    assert lags(node, "eu") == [0.0, 0.0]
+
+
 def test_the_age_of_an_old_write_stays_accurate_in_bounded_memory():
     store = SimpleNamespace(origin=1, last_timestamp=0, local_changes=0)
     backlog = Backlog(store)
