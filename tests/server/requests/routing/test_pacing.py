@@ -18,6 +18,7 @@ from everwrite.server.replication.protocol.wire.request_flags import (
     REPLY_WITHHELD,
 )
 from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS
+from everwrite.server.requests.connections.connection import get_monotonic_ns, set_monotonic_ns
 from everwrite.server.requests.reactor.pipelined import split_replies
 from everwrite.server.requests.rpc.command_links import BatchSender, CommandLinks
 from tests.server.requests.routing.test_forwarding import MIB, PARTITIONS, Node
@@ -122,7 +123,11 @@ def test_a_link_with_a_backlog_is_congested(target, flags, unsent, expected):
 
 def test_the_other_clients_of_a_batch_go_on_while_one_does_not_read(node, connect):
     frozen, other = connect(GET * 20), connect(request("INCR", "n"))
-    node.tick(lambda: node.sent)
+    set_monotonic_ns(get_monotonic_ns())  # a round that ran out of time would send the two clients apart
+    try:
+        node.tick(lambda: node.sent)
+    finally:
+        set_monotonic_ns(0)
     [first] = node.sent
     assert first.text == GET * 20 + request("INCR", "n")
     node.frontend.forwarded(first.number, LARGE * 6, refused=REPLIES_FULL)

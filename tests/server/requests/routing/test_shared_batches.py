@@ -2,13 +2,13 @@
 
 import random
 import struct
-import time
 from contextlib import ExitStack
 
 import pytest
 
 from everwrite.errors import ProtocolError
 from everwrite.server.replication.protocol.wire.request_flags import BOUNDED, RELAY
+from everwrite.server.requests.connections.connection import get_monotonic_ns, set_monotonic_ns
 from everwrite.server.requests.homes.home_table import ARRIVING
 from tests.support import eventually
 from tests.support.doubles.leased import ALL, BITS, Leased
@@ -53,6 +53,8 @@ class Region:
         return peers
 
     def carry(self):
+        """Let 25 ms pass, and take the batches to the leader and its answers back."""
+        set_monotonic_ns(get_monotonic_ns() + 25_000_000)
         while self.follower.sent:
             self.carried.append(batch := self.follower.sent.pop(0))
             self.leader.frontend.serve_forward(
@@ -82,6 +84,8 @@ class Region:
 @pytest.fixture
 def region(tmp_path):
     with ExitStack() as stack:
+        set_monotonic_ns(get_monotonic_ns())
+        stack.callback(set_monotonic_ns, 0)
         yield Region(tmp_path, stack)
 
 
@@ -138,7 +142,7 @@ def test_a_read_does_not_wait_for_the_acknowledgement_of_another_clients_write(r
     assert (region.replies(writer, 2), region.replies(follows, 1)) == (b":1 $-1", b"$1\r\n1")
 
 
-def test_a_deferred_read_delays_only_its_client(region):
+def test_a_deferred_write_in_an_unrecorded_batch_delays_only_its_client(region):
     region.leader.frontend.set_homes({b"slow": ARRIVING})
     waiting, other = region.send("INCR slow", "GET a")
     batch = region.follower.sent.pop()
@@ -209,8 +213,7 @@ def test_each_client_gets_its_replies_once_and_in_order(region, seed):
         led = rng.getrandbits(1 << BITS) | rng.getrandbits(1 << BITS)
         region.leader.lead(catching_up=ALL & ~led)
         region.carry()
-        time.sleep(0.006)  # a batch is split once it is 5 ms old
-        region.leader.frontend.expire()
+        region.carry()
         region.acknowledges = rng.random() < 0.5
         if region.leader.asked and rng.random() < 0.5:
             region.leader.answer_all()
