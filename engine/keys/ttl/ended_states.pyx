@@ -25,6 +25,7 @@ cdef class EndedStatePart(DataType):
     """The row of KIND_ENDED in the table of kinds."""
 
     part_of = KIND_STRING       # which lies in the head, as the lifetime record does
+    traits = "recent"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:
         return name.size == END_NAME_BYTES
