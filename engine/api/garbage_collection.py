@@ -31,7 +31,7 @@ def write_report(store: Store, *, changed: bool) -> bool:
     clock_ms = store.wall_ms()
     held = store.durable_vector_now()
     written = store.system_write(report_name(store.store_id))
-    before = None if written is None else decode_report(written[2])
+    before = None if written is None else decode_report(written[2], held)
     # Not for reports alone: two idle stores would answer each other for ever.
     same = before is not None and not changed and held.keys() <= before.keys()
     if same and written is not None and not expired_since(store, written[2]):
@@ -57,7 +57,7 @@ def newest_reports(store: Store, members: Collection[int]) -> dict[int, InStream
     reports = {}
     for member in set(members):
         written = store.system_write(report_name(member))
-        vector = None if written is None else decode_report(written[2])
+        vector = None if written is None else decode_report(written[2], store.applied)
         if written is not None and vector is not None:
             reports[member] = InStreamReport(written[0], written[1], vector)
     return reports

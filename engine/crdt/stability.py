@@ -15,6 +15,7 @@ from typing import NamedTuple
 import msgpack
 
 from everwrite.crdt.clock import covers, physical_ms
+from everwrite.crdt.retirement import unfold
 
 __all__ = [
     "ANNOUNCEMENTS",
@@ -70,14 +71,15 @@ def encode_report(applied: Mapping[int, int], clock_ms: int = 0) -> bytes:
     return packed
 
 
-def decode_report(value: bytes) -> dict[int, int] | None:
-    """The vector of a report; None when it isn't one, or of a later release."""
+def decode_report(value: bytes, applied: Mapping[int, int] = {}) -> dict[int, int] | None:
+    """The vector of a report; None if it is malformed, or has folded other positions than the reader has `applied`."""
     try:
-        held = msgpack.unpackb(value, strict_map_key=False)["applied"]
-        vector = {int(origin): int(timestamp) for origin, timestamp in held.items()}
+        fields = msgpack.unpackb(value, strict_map_key=False)
+        listed = {int(origin): int(timestamp) for origin, timestamp in fields["applied"].items()}
+        is_valid = all(0 <= each < 1 << 64 for dot in listed.items() for each in dot)
+        return unfold(listed, fields.get("folded", {}), applied) if is_valid else None
     except (ValueError, TypeError, KeyError, AttributeError, msgpack.exceptions.UnpackException):
         return None
-    return vector if all(0 <= each < 1 << 64 for dot in vector.items() for each in dot) else None
 
 
 def announcement_name(store_id: int) -> bytes:

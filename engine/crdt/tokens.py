@@ -29,7 +29,6 @@ __all__ = [
     "fewest_tokens",
     "lack_of",
     "positions_in",
-    "without_retired",
 ]
 
 VERSION: Final = 1
@@ -235,20 +234,6 @@ def lack_of(applied: Mapping[int, int], positions: Mapping[int, int]) -> Lack | 
         ),
         None,
     )
-
-
-def without_retired(positions: Mapping[int, int], horizon: Mapping[int, int]) -> dict[int, int]:
-    """`positions` without the stable ones of incarnations that a later incarnation in `positions` has replaced.
-
-    Every member holds what `horizon` covers. A node that is still joining waits for the later incarnation, which
-    follows the earlier ones in its store's log.
-    """
-    newest = {origin >> INCARNATION_BITS: origin for origin in sorted(positions)}
-    return {
-        origin: timestamp
-        for origin, timestamp in positions.items()
-        if origin == newest[origin >> INCARNATION_BITS] or timestamp > horizon.get(origin, 0)
-    }
 
 
 def positions_in(question: bytes) -> dict[int, int]:

@@ -39,9 +39,9 @@ class ClockReport(NamedTuple):
     wanted_ms: int
 
 
-def decode_clock_report(value: bytes) -> ClockReport | None:
-    """Decode the value of a report; None if it is malformed."""
-    applied = decode_report(value)
+def decode_clock_report(value: bytes, held: Mapping[int, int] = {}) -> ClockReport | None:
+    """Decode the value of a report for a reader that has applied `held`; None if `decode_report` gives that."""
+    applied = decode_report(value, held)
     if applied is None:
         return None
     fields = msgpack.unpackb(value, strict_map_key=False)
@@ -64,7 +64,7 @@ def expiry_bound(
         return ExpiryBound(now_ms, None)
     in_stream = {}
     for member, written in reports.items():
-        report = None if written is None else decode_clock_report(written[2])
+        report = None if written is None else decode_clock_report(written[2], applied)
         if written is None or report is None:
             return None
         in_stream[member] = InStreamReport(written[0], written[1], report.seen)

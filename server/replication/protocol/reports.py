@@ -15,6 +15,7 @@ import msgspec
 
 from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
+from everwrite.crdt.retirement import fold
 from everwrite.crdt.stability import report_name
 from everwrite.server.replication.protocol.system_entries import OriginEntry, ReportEntry
 
@@ -90,6 +91,10 @@ def has_run(store: Database) -> bool:
     return any(origin >> 16 == store.store_id for origin in origin_names(store))
 
 
+def _claim(report: ReportEntry) -> object:
+    return report.applied, report.folded, report.rings
+
+
 class Reporter:
     """Decides when to write the report.
 
@@ -117,6 +122,7 @@ class Reporter:
         self.clock_ms = 0  # the wall clock in the newest report
         self.wanted_ms = 0  # the clock that this node asks the others to report
         self.others_ask = False  # the report of another node has a `wanted_ms`
+        self._retired: Callable[[], Mapping[int, int]] = dict
         self._may_omit, self._absent = may_omit, absent
         self._unheard: set[str] | None = None  # the regions that its reports do not count for; None: it writes none
         self.routine_delay = 0.0  # seconds on top of `interval` for a report that nobody has asked for
@@ -128,6 +134,10 @@ class Reporter:
         self._epochs = rings
         self._told_rings: dict[str, int] = {}
         self._owed: dict[int, int] | None = None
+
+    def enable_folding(self, retired: Callable[[], Mapping[int, int]]) -> None:
+        """Fold the origins of this retirement vector. Release 0.6 would take them for missing."""
+        self._retired = retired
 
     def held_of_ours(self, applied: Mapping[int, int]) -> dict[int, int]:
         """The part of a peer's vector that concerns earlier incarnations of this store."""
@@ -204,9 +214,13 @@ class Reporter:
         old = store.system_get(name)
         unsynced = {origin: stamp for origin, stamp in store.applied.items() if stamp > durable.get(origin, 0)}
         absent = self._absent() if self.wanted_ms or self.others_ask else {}
-        report = ReportEntry(durable, self._rings(), unsynced, store.now_ms(), self.wanted_ms, absent or msgspec.UNSET)
+        listed, folded = fold(durable, self._retired())
+        report = ReportEntry(
+            listed, self._rings(), unsynced, store.now_ms(), self.wanted_ms, absent or msgspec.UNSET,
+            folded or msgspec.UNSET,
+        )  # fmt: skip
         before = None if old is None else msgspec.msgpack.decode(old, type=ReportEntry)
-        written = before is None or self._clock_owed or (before.applied, before.rings) != (durable, report.rings)
+        written = before is None or self._clock_owed or _claim(before) != _claim(report)
         if written:
             store.system_set(name, msgspec.msgpack.encode(report), wait=False)
             self.clock_ms, self._clock_owed = report.clock_ms, False

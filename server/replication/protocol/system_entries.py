@@ -37,6 +37,7 @@ class ReportEntry(msgspec.Struct):
     clock_ms: int = 0
     wanted_ms: int = 0
     absent: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
+    folded: dict[int, int] | msgspec.UnsetType = msgspec.UNSET  # see `everwrite.crdt.retirement.fold`
 
 
 class Expelled(msgspec.Struct, frozen=True):

@@ -177,6 +177,7 @@ class Replicator:
         self.membership.start()
         resyncs = SavedResyncs(setup.database, self._emit)
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval, resyncs)
+        self.retired = self._collection.retired
         self._absence = Absence(self.membership, self.peers)
         self._reporter = Reporter(
             store, self.settings.report_interval * (1 + self.peers.many), self._collection.epochs,
@@ -205,6 +206,7 @@ class Replicator:
             is_new=not origin_names(store), joins=setup.joins,
         )  # fmt: skip
         self.version.once_at(Release(0, 7), self._own_log.enable_renaming)
+        self.version.once_at(Release(0, 7), lambda: self._reporter.enable_folding(lambda: self.retired.vector))
         self.recording = StateRecording(store, self.membership, path.links, self._can_record, self._unsteady)
         self.tenures: Tenures | None = None
         holder = Holder(identity.node, self.settings.lease_duration)

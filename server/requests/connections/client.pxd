@@ -76,8 +76,10 @@ cdef inline void session_end_skip(Connection* c) noexcept nogil:
         c.session.muted = Muting.MUTE_NONE
 
 
-# Add `seen` to the token, and drop the entries of replaced incarnations that are `stable`. False: out of memory.
-cdef bint session_learn(Connection* c, const Vector* seen, const Vector* stable) noexcept nogil
+# Add `seen` to the connection's token, and shorten that. False: out of memory.
+cdef bint session_learn(Connection* c, const Vector* seen, const Vector* retired) noexcept nogil
+# Drop a token's entries that its anchors in the retirement vector imply; see engine/crdt/retirement.py.
+cdef void session_retire(Vector* token, const Vector* retired) noexcept nogil
 
 
 @cython.final

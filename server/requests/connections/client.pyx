@@ -2,8 +2,9 @@
 
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
+from libc.string cimport memmove
 
-from everwrite.crdt.clock cimport Vector, vector_covers, vector_dict, vector_load, vector_merge
+from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_dict, vector_load, vector_merge, vector_position
 from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.requests.connections.connection cimport (
     Connection, Muting, capped_wait, is_blocked, is_dead, is_deferred, monotonic_ns,
@@ -18,21 +19,41 @@ cdef enum:
     INCARNATION_BITS = 16
 
 
-cdef bint session_learn(Connection* c, const Vector* seen, const Vector* stable) noexcept nogil:
-    cdef Vector* token = &c.session.seen
-    cdef size_t i, kept = 0
-    if vector_merge(token, seen) < 0:
+cdef bint session_learn(Connection* c, const Vector* seen, const Vector* retired) noexcept nogil:
+    if vector_merge(&c.session.seen, seen) < 0:
         return False
-    for i in range(token.size):
-        if not (
-            i + 1 < token.size
-            and token.dots[i + 1].origin >> INCARNATION_BITS == token.dots[i].origin >> INCARNATION_BITS
-            and vector_covers(stable, token.dots[i].origin, token.dots[i].timestamp)
-        ):
-            token.dots[kept] = token.dots[i]
-            kept += 1
-    token.size = kept
+    session_retire(&c.session.seen, retired)
     return True
+
+
+cdef void session_retire(Vector* token, const Vector* retired) noexcept nogil:
+    # Backwards, since each store's anchor comes last. The kept entries gather at the end.
+    cdef size_t i = token.size, first_kept = token.size, at
+    cdef uint64_t anchor = 0
+    cdef Dot dot
+    while i and retired.size:
+        i -= 1
+        dot = token.dots[i]
+        if _is_same_store(dot.origin, anchor):
+            if vector_covers(retired, dot.origin, dot.timestamp):
+                continue
+        else:
+            at = vector_position(retired, dot.origin)
+            if (
+                at < retired.size and retired.dots[at].origin == dot.origin
+                and retired.dots[at].timestamp <= dot.timestamp
+                and not (at + 1 < retired.size and _is_same_store(retired.dots[at + 1].origin, dot.origin))
+            ):
+                anchor = dot.origin
+        first_kept -= 1
+        token.dots[first_kept] = dot
+    if first_kept != i:
+        token.size -= first_kept
+        memmove(token.dots, token.dots + first_kept, token.size * sizeof(Dot))
+
+
+cdef inline bint _is_same_store(uint64_t origin, uint64_t other) noexcept nogil:
+    return other != 0 and origin >> INCARNATION_BITS == other >> INCARNATION_BITS
 
 
 @cython.final

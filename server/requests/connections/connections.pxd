@@ -7,6 +7,7 @@ all lists have room for all connections, so that adding one can't fail.
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.crdt.clock cimport Vector
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.server.requests.connections.buffer_budget cimport BufferBudget, budget_account, budget_exceeded
 from everwrite.server.requests.connections.client cimport Client
@@ -55,6 +56,7 @@ cdef class Connections:
     cdef size_t spare_slot_count
     cdef size_t returning               # clients that were answered after a wait, and have sent nothing since
     cdef Reply reply_writer
+    cdef Vector retired                 # the retirement vector, by which sessions' tokens are shortened
     cdef Traffic traffic
     cdef Latency latencies
     cdef ReplyCounts reply_counts

@@ -12,6 +12,7 @@ from posix.unistd cimport close, write
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
+from everwrite.crdt.clock cimport vector_free
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.server.common.util.poller cimport Interest, poller_add, poller_open, poller_remove
 from everwrite.server.requests.connections.buffer_budget cimport (
@@ -119,6 +120,7 @@ cdef class Connections:
         cdef Connection* c = self.first
         cdef Connection* after
         cdef Slot* slot
+        vector_free(&self.retired)
         while self.spare_slots != NULL:
             slot, self.spare_slots = self.spare_slots, self.spare_slots.next
             free(slot)

@@ -18,7 +18,7 @@ from everwrite.server.replication.protocol.reply_log cimport ReplyLog
 from everwrite.server.requests.connections.access cimport anonymous_excess, judge_command, needs_judging
 from everwrite.server.requests.connections.buffer_budget cimport REPLY_BYTES_MIN
 from everwrite.server.requests.connections.client cimport (
-    session_begin_skip, session_learn, session_note_write, session_set_deadline,
+    session_begin_skip, session_learn, session_note_write, session_retire, session_set_deadline,
 )
 from everwrite.server.requests.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER,
@@ -612,7 +612,7 @@ cdef class Executor:
             if c.held.spans.size > spans:
                 # This node's writes join the token when the reply is released.
                 vector_lower(&self.frame.seen, self.store.keyspace.own_origin, 0)
-            call.reply.failed |= not session_learn(c, &self.frame.seen, &self.store.keyspace.horizon.base)
+            call.reply.failed |= not session_learn(c, &self.frame.seen, &self.connections.retired)
         pending_end(c)
         # Last, so that the reply does not wait for the evictions.
         self.evictions.after_command()
@@ -669,6 +669,7 @@ cdef class Executor:
                 &self.frame.seen, self.store.keyspace.own_origin, self.store.keyspace.last_timestamp()
             ) < 0
         if carries_contexts(c):
+            session_retire(&self.frame.seen, &self.connections.retired)
             self.frame.scratch.size = 0
             reply.failed |= put_vector(&self.frame.scratch, &self.frame.seen) != 0
             reply_bulk(reply, buffer_slice(&self.frame.scratch))
@@ -677,6 +678,7 @@ cdef class Executor:
         """Answer EW.TOKEN within the round, so that it leaves with the reply before it. False: it was not."""
         if self.encode_token is None:
             return False
+        session_retire(&c.session.seen, &self.connections.retired)
         try:
             token = self.encode_token(vector_dict(&c.session.seen))
         except Exception:

@@ -44,6 +44,7 @@ class _Peers(Protocol):
 
 @final
 class Frontend:
+    retired: Mapping[int, int]
     resolves: bool
     def __new__(
         cls,

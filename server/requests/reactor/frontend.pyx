@@ -11,6 +11,7 @@ from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memset
 
+from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
@@ -425,6 +426,15 @@ cdef class Frontend:
     def loading(self):
         """Whether the store is bootstrapping; see `set_loading`."""
         return self.admission.loading
+
+    @property
+    def retired(self):
+        """The retirement vector, by which sessions' tokens are shortened; see `everwrite.crdt.retirement`."""
+        return vector_dict(&self.connections.retired)
+
+    @retired.setter
+    def retired(self, vector):
+        vector_load(&self.connections.retired, vector)
 
     @property
     def connected_clients(self):

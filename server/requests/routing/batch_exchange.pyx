@@ -7,6 +7,7 @@ from libc.string cimport memcmp, memmove, memset
 from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parsed, ReplyScan, reply_scan
+from everwrite.server.requests.connections.client cimport session_retire
 from everwrite.server.requests.connections.connection cimport (
     BATCH_ACCEPTED, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER, BYPASS_NONE,
     FLAG_BOUNDED, FLAG_CALL, FLAG_PACED, FLAG_RECORD_READS, FLAG_RELAY, Connection, ServedBatch, Slot, monotonic_ns,
@@ -400,5 +401,6 @@ cdef class BatchExchange:
             slot.connection, reply.data + vector + 1, reply.size - vector - 3
         ):
             return False
+        session_retire(&slot.connection.session.seen, &self.connections.retired)
         deliver(self.connections, slot, reply.data + PAIR_BYTES, scan.at)
         return True

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.crdt.clock import merge
-from everwrite.crdt.tokens import lack_of, positions_in, without_retired
+from everwrite.crdt.retirement import without_retired
+from everwrite.crdt.tokens import lack_of, positions_in
 from everwrite.errors import Behind
 from everwrite.replica.repair.read_repair import seen_by_writers, write_after
 from everwrite.server.common.placement.ring import Ring
@@ -42,7 +43,9 @@ class Sessions:
         fetches: Fetches,
         rings: Callable[[], Mapping[str, Ring]] = dict,
         ahead: Callable[[int, int], bool] = lambda origin, held: False,
+        retired: Callable[[], Mapping[int, int]] = dict,
     ) -> None:
+        self._retired = retired
         self._store, self._arrivals, self.fetches, self._rings, self._ahead = store, arrivals, fetches, rings, ahead
 
     async def reach(self, positions: Mapping[int, int], keys: Sequence[bytes], deadline: float) -> None:
@@ -98,8 +101,8 @@ class Sessions:
         return self.merged(positions, positions_in(self._store.question(keys)), followed)
 
     def merged(self, *positions: Mapping[int, int]) -> dict[int, int]:
-        """The union of tokens, without the stable entries of replaced incarnations."""
-        return without_retired(merge(*positions), self._store.horizon)
+        """The union of tokens, without the entries of retired origins."""
+        return without_retired(merge(*positions), self._retired())
 
     def write_after(self, positions: Mapping[int, int], keys: Sequence[bytes], *, creates: bool = True) -> None:
         """What is written of these keys next comes after these positions, for whoever reads it and wherever.

@@ -36,7 +36,10 @@ def assemble_intake(
         holders=lambda positions: [called(core.config.region, peer) for peer in peers.holding(positions)],
         check_owned=guard.check_owned, allows=gate.residency.allows, bars=gate.bars,
     )  # fmt: skip
-    sessions = Sessions(store, messaging.arrivals, fetches, core.membership.rings, peers.ahead)
+    retired = core.replicator.retired
+    frontend.retired = retired.vector
+    retired.watchers.append(lambda: setattr(frontend, "retired", retired.vector))
+    sessions = Sessions(store, messaging.arrivals, fetches, core.membership.rings, peers.ahead, lambda: retired.vector)
     runs = HomeRuns(store, frontend, homes, sessions)
     writes = HomeWrites(runs, forwarder, coordination, remote, direct)
     stages = Stages(

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from everwrite.crdt.database_keys import database_number, database_of
+from everwrite.crdt.retirement import without_retired
 from everwrite.server.commands.handlers.command_table import key_positions, keys_of, row_of, with_stored_keys
 from everwrite.server.commands.resp.arguments import LATER, OK, RESERVED_KEY, SYNTAX, CommandError, integer, word
 from everwrite.server.commands.resp.resp import Error, encode
@@ -153,7 +154,7 @@ class ReplicationCommands:
             if client.positions is None:
                 # What it has read before isn't known: this node can't have told it more than that.
                 client.positions = dict(self.host.store.applied)
-            return tokens_of(self.host.store).encode(client.positions)
+            return tokens_of(self.host.store).encode(without_retired(client.positions, self.host.frontend.retired))
         client.positions = None if word(args[1]) == "none" else tokens_of(self.host.store).decode(args[1])
         return OK
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from everwrite.api.database import Database
 from everwrite.fs.memory_files import MemoryFiles
+from everwrite.server.replication.replicator.cleanup.retired_origins import RetiredOrigins
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from tests.support.stores import exchange, open_store
 
@@ -47,7 +48,8 @@ def after_crashes(count: int, peer: Database, *, stable: bool) -> Database:
 
 def session_positions(db: Database) -> dict[int, int]:
     unused: Any = SimpleNamespace(servers={})
-    sessions = Sessions(db, unused, unused)
+    retired = RetiredOrigins(db)
+    sessions = Sessions(db, unused, unused, retired=lambda: retired.vector)
     return sessions.seen({}, [b"register"])
 
 
@@ -55,6 +57,10 @@ def test_stable_incarnations_leave_nothing_in_hot_keys_or_tokens() -> None:
     peer = open_store(2, now_ms=START_MS)
     db = after_crashes(10, peer, stable=True)
     assert write(db) == write(open_store(3))
+    retired = RetiredOrigins(db)
+    assert not retired.review(db), "the report that claims the earlier incarnations is not yet stable"
+    stabilise(db, peer)
+    assert retired.review(db)
     assert session_positions(db).keys() == {db.origin, peer.origin}
     exchange(db, peer)
     peer.set(b"set").discard(b"m")

@@ -39,6 +39,7 @@ from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.reports import durable_vector, origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.replicator.cleanup.durable_reports import DurableReports
+from everwrite.server.replication.replicator.cleanup.retired_origins import RetiredOrigins
 
 __all__ = ["Collection"]
 
@@ -84,6 +85,7 @@ class Collection:
     def __init__(
         self, store: Database, membership: Membership, peers: PeerTable, interval: float, resyncs: SavedResyncs
     ) -> None:
+        self.retired = RetiredOrigins(store)
         self._resyncs = resyncs
         self._store = store
         self._membership = membership
@@ -252,7 +254,9 @@ class Collection:
             self._announcements[announcement_name(own)] = encode_announcement({*counted, own}, stability.horizon)
         is_partial = self._membership.anywhere_sharded or self._membership.residency.plan.epoch > 0
         # A restarted member is silent until all others have reported its new incarnation, which changes no key.
-        if (is_partial or stability.silent) and not covers(stability.horizon, self._last_write[1]):
+        is_unstable = (is_partial or stability.silent) and not covers(stability.horizon, self._last_write[1])
+        self.uncommitted |= self.retired.review(database)
+        if is_unstable or self.retired.awaits({*counted, own}):
             self.awaited.append(counted)
         self._lacking = len(stability.silent)
         self._behind_ms = max(stability.behind_ms.values(), default=0)

@@ -18,6 +18,7 @@ import msgspec
 from everwrite.api.database import Database
 from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.clock import covers, merge
+from everwrite.crdt.retirement import unfold
 from everwrite.crdt.stability import report_name
 from everwrite.server.common.placement.ring import bitmap_of, quorum_of
 from everwrite.server.replication.protocol.peer import Peer
@@ -139,9 +140,11 @@ class HandOff:
     def _report_of(self, peer: Peer) -> ReportEntry:
         entry = self._store.system_get(report_name(peer.origin >> 16)) if peer.origin else None
         try:
-            return msgspec.msgpack.decode(entry or b"", type=ReportEntry)
+            report = msgspec.msgpack.decode(entry or b"", type=ReportEntry)
         except msgspec.DecodeError:  # none yet, or of a later release
             return ReportEntry({})
+        report.applied = unfold(report.applied, report.folded or {}, self._store.applied) or report.applied
+        return report
 
     def _poll_reports(self, peers: Iterable[Peer]) -> list[dict[int, int]]:
         """The vectors that these peers are known to hold. Asks for new reports if a purge needs more."""

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.retirement import without_retired
 from everwrite.crdt.tokens import decode_token, encode_token
+from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.read_repair import seen_by_writers
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
 from tests.support.doubles.leased import Leased
 from tests.support.doubles.leveled import silent
 from tests.support.serving import Peer, request, ticking
+from tests.support.stores import open_store
 
 
 @pytest.fixture
@@ -80,6 +84,43 @@ def test_a_forwarded_write_records_the_token_and_extends_it(leader: Leased, foll
         assert peer.reply() == b"+OK\r\n"
         assert token_in(peer.reply()) == {**before, there.origin: there.last_timestamp}
     assert seen_by_writers(there, [b"answer"]) == before
+
+
+def test_a_forwarding_node_drops_retired_origins_from_its_token(leader: Leased, follower: Leased) -> None:
+    there, earlier = leader.host.store, {}
+    for store_id in (7, 8):
+        files = MemoryFiles()
+        for _ in range(2):
+            old = open_store(store_id, files=(files := files.copy()))
+            old.put(b"k", b"v")
+            old.commit()
+        earlier |= old.applied
+        for batch in old.changes(there.applied):
+            there.apply(batch)
+    leader.frontend.retired = {origin: at for origin, at in earlier.items() if origin >> 16 == 7}
+    follower.frontend.retired = {origin: at for origin, at in earlier.items() if origin >> 16 == 8}
+    with follower.host.connect() as peer:
+        begin(follower, peer, {})
+        peer.send(request("GET", "k") + request("EW.TOKEN"))
+        follower.carry_to(leader)
+        assert peer.reply() == b"$1\r\nv\r\n"
+        assert token_in(peer.reply()).keys() == {7 << 16 | 2, 8 << 16 | 2}
+
+
+def test_the_reactor_shortens_tokens_as_python_does(leader: Leased) -> None:
+    random = Random(1)
+
+    def vector() -> dict[int, int]:
+        origins = [store << 16 | incarnation for store in (1, 2, 3) for incarnation in (1, 2, 3, 4)]
+        return {origin: random.randint(1, 3) for origin in random.sample(origins, random.randint(0, 12))}
+
+    with leader.host.connect() as peer:
+        for _ in range(200):
+            leader.frontend.retired, token = vector(), vector()
+            begin(leader, peer, token)
+            peer.send(request("EW.TOKEN"))
+            leader.tick(lambda: not silent(peer))
+            assert token_in(peer.reply()) == without_retired(token, leader.frontend.retired)
 
 
 def test_a_session_that_has_to_wait_does_not_hold_up_its_batch(leader: Leased, follower: Leased) -> None:
