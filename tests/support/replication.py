@@ -9,9 +9,12 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 
+import msgspec
+
 from everwrite.errors import EverwriteError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.region_paths import Topology
+from everwrite.server.common.placement.ring import PARTITIONS, RingNode, initial_ring
 from everwrite.server.replication.protocol.effects import (
     Acknowledged,
     Answered,
@@ -42,6 +45,18 @@ from everwrite.server.replication.replicator.replication import Replicator
 from tests.support.doubles.fake_store import EPOCH_MS, FakeStore
 
 PACKET_BYTES = 1000
+
+
+def unsharded_setup(identity: Identity, peers: Sequence[PeerAddress]) -> RingSetup:
+    """A ring in which all nodes of the region hold everything."""
+    names = {identity.node, *(peer.node for peer in peers if peer.region == identity.region and peer.node)}
+    return RingSetup(initial_ring(identity.region, [RingNode(name) for name in sorted(names)], PARTITIONS, len(names)))
+
+
+def region_after(region: RegionChanged, ack: Acknowledged) -> RegionChanged:
+    """The region with this acknowledgement."""
+    acked = (ack.timestamp if name == ack.node else at for name, at in zip(region.members, region.acked, strict=True))
+    return msgspec.structs.replace(region, acked=tuple(acked))
 
 
 class RingMemory:
@@ -96,18 +111,20 @@ class Node:
         """Start, or start again after `halt`."""
         self.up = True
         self.generation += 1
+        peers = [
+            PeerAddress(region, f"{peer}-0", peer)
+            if (region := self.network.region_of.get(peer))
+            else PeerAddress(peer, None, peer)
+            for peer in self.peers
+        ]
+        setup = self.network.ring_setup(self) if self.network.ring_setup is not None else None
         self.replicator = Replicator(
             self.store,
             self.identity,
-            [
-                PeerAddress(region, f"{peer}-0", peer)
-                if (region := self.network.region_of.get(peer))
-                else PeerAddress(peer, None, peer)
-                for peer in self.peers
-            ],
+            peers,
             rng=random.Random(self.store.store_id),
             settings=self.network.settings,
-            ring=self.network.ring_setup(self) if self.network.ring_setup is not None else None,
+            ring=setup or unsharded_setup(self.identity, peers),
             topology=self.network.topology,
         )
         self.perform(self.replicator.start(self.network.now))
@@ -170,7 +187,7 @@ class Node:
                 case RegionChanged():
                     self.region.append(effect)
                 case Acknowledged():
-                    self.region.append(self.region[-1].after(effect))
+                    self.region.append(region_after(self.region[-1], effect))
                 case RingChanged():
                     self.rings.append(effect)
                 case ForwardReceived() | ForwardAnswered() | ForwardLost():

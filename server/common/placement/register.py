@@ -171,11 +171,6 @@ class Register(Generic[D]):
         self._retry_at: float | None = None
 
     @property
-    def proposing(self) -> D | None:
-        """The document that this node proposes now."""
-        return self._wanted
-
-    @property
     def bound_epoch(self) -> int:
         """The highest epoch for which this node may have voted."""
         return self._held.epoch - (self._held.promised is None)

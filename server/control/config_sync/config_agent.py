@@ -51,7 +51,7 @@ from everwrite.server.common.settings.global_settings import (
     topology_in,
 )
 from everwrite.server.common.settings.instance_settings import with_instances_of
-from everwrite.server.common.settings.policies import Policies, Policy
+from everwrite.server.common.settings.policies import Policies
 from everwrite.server.common.settings.ring_settings import ordered, with_rings_of
 from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.common.util.spawning import spawn
@@ -217,10 +217,6 @@ class ConfigAgent:
         if not lost and (leader := self.document.leader) in self.rings()[1]:
             return f"its leader {leader} was expelled; run `everwrite config lead {self._region}`"
         return lost or self._outdated_voters()
-
-    def policies(self) -> dict[bytes, Policy]:
-        """The policies of buckets that are set here, by prefix."""
-        return policies_in(self.document.settings)
 
     def followed_by(
         self, policies: Policies, coordination: Coordination, health: HealthAgent, membership: Membership

@@ -97,7 +97,7 @@ class Standby:
         stores: Callable[[], bool],
         is_settled: Callable[[], bool],
     ) -> None:
-        self.region, self._homes, self._table = homes.region, homes, homes.table
+        self.region, self._table = homes.region, homes.table
         self._early, self._fences, self._is_settled = early, fences, is_settled
         self._configuration, self._remote, self._neighbours, self._stores = configuration, remote, neighbours, stores
         self._transfers, self._jobs, self._late_sets = transfers, jobs, late_sets

@@ -208,7 +208,7 @@ class HealthAgent:
         partial_copies: Callable[[float], tuple[str, ...]] = lambda _now: (),
     ) -> None:
         region, node = health.place
-        self._cluster, self._region, self._node = cluster, region, node
+        self._region, self._node = region, node
         self._evidence = evidence
         self._regions = regions
         self._call = call

@@ -155,15 +155,6 @@ class RegionChanged(msgspec.Struct, frozen=True):
         """How many of them are alive."""
         return sum(self.alive)
 
-    def after(self, ack: Acknowledged) -> RegionChanged:
-        """The region with this acknowledgement."""
-        acked = (ack.timestamp if name == ack.node else at for name, at in zip(self.members, self.acked, strict=True))
-        return msgspec.structs.replace(self, acked=tuple(acked))
-
-    def held(self, replicas: int) -> int:
-        """The newest timestamp up to which so many members, at least 1, hold this node's own updates."""
-        return sorted(self.acked, reverse=True)[replicas - 1]
-
 
 class Acknowledged(msgspec.Struct, frozen=True):
     """A node of the region durably holds this node's updates up to `timestamp`; see `RegionChanged.acked`."""

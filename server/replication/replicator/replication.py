@@ -152,9 +152,9 @@ class Replicator:
         peers: Sequence[PeerAddress],
         *,
         rng: random.Random,
+        ring: RingSetup,
         settings: ReplicationSettings | None = None,
         software: str = "",
-        ring: RingSetup | None = None,
         topology: Topology = MESH,
         clock: ClockWatch | None = None,
         is_damaged: Callable[[], bool] = bool,
@@ -169,13 +169,12 @@ class Replicator:
         self._effects, self._emit = path.effects, path.effects.append
         self.received, self.local_write = path.received, path.local_write
         self.persisted, self.timer = path.persisted, path.timer
-        setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
-        self.membership = Membership(identity, setup, self.peers, path.links, self._emit, rng, self._lacks_votes)
+        self.membership = Membership(identity, ring, self.peers, path.links, self._emit, rng, self._lacks_votes)
         self._placement = PlacementAgreement(self.membership, self._emit)
         self.pins = self._placement.pins
-        self._own_log = OwnLog(store, setup.database, self._emit)
+        self._own_log = OwnLog(store, ring.database, self._emit)
         self.membership.start()
-        resyncs = SavedResyncs(setup.database, self._emit)
+        resyncs = SavedResyncs(ring.database, self._emit)
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval, resyncs)
         self.retired = self._collection.retired
         self._absence = Absence(self.membership, self.peers)
@@ -197,22 +196,22 @@ class Replicator:
         )
         self.hub_routes: Gateways | None = None  # for the data path, while changes pass through other regions
         self._backfills = Backfills(self._gateways, path.send)
-        self._log_order = LogOrder(store, setup.database, identity.region, self._backfills, self._emit, self._unsteady)
+        self._log_order = LogOrder(store, ring.database, identity.region, self._backfills, self._emit, self._unsteady)
         self._fill_horizon = FillHorizon(store)
         self.refetches = RefetchSource(self.membership, is_damaged)
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region, self._fill_horizon)
         self.version = ClusterVersion(
-            self.membership, setup.version, path.links, self._emit, self.close_link,
-            is_new=not origin_names(store), joins=setup.joins,
+            self.membership, ring.version, path.links, self._emit, self.close_link,
+            is_new=not origin_names(store), joins=ring.joins,
         )  # fmt: skip
         self.version.once_at(Release(0, 7), self._own_log.enable_renaming)
         self.version.once_at(Release(0, 7), lambda: self._reporter.enable_folding(lambda: self.retired.vector))
         self.recording = StateRecording(store, self.membership, path.links, self._can_record, self._unsteady)
         self.tenures: Tenures | None = None
         holder = Holder(identity.node, self.settings.lease_duration)
-        if setup.version is not None and setup.database is not None:
+        if ring.version is not None and ring.database is not None:
             self.tenures = Tenures(
-                setup.database, self.membership, path.links, self.settings, self._emit, self, holder, keep_void
+                ring.database, self.membership, path.links, self.settings, self._emit, self, holder, keep_void
             )
         self.fitness = Fitness()
         self.leases = Leases(

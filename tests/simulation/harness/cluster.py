@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 from everwrite.errors import Unavailable
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.common.settings.global_settings import policies_in
 from everwrite.server.common.settings.policies import Policies, configured_policies
 from everwrite.server.control.config_sync import config_agent
 from everwrite.server.replication.protocol.effects import ForwardReceived
@@ -53,7 +54,7 @@ class ClusterPath(RequestPath):
             patch.object(config_agent, "random", SimpleNamespace(Random=lambda: random)),
         ):
             self.regions = Regions(core, self, messaging, routing, self.multi_node)
-        core.policies.follow(self.regions.configuration.policies())
+        core.policies.follow(policies_in(self.regions.configuration.document.settings))
         checks = core.replicator.hello_checks
         checks[:] = [partial(self._check_hello, check) for check in checks]
         watchers = core.replicator.peers.connection_watchers

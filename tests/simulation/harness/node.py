@@ -42,6 +42,7 @@ from tests.reference.model_store import LOGICAL_BITS
 from tests.reference.replica import Replica
 from tests.reference.vocabulary import Dot, Reply, Request, covers
 from tests.simulation.harness.world import START_MS, World
+from tests.support.replication import region_after, unsharded_setup
 
 if TYPE_CHECKING:
     from tests.simulation.harness.disks import Disk
@@ -128,13 +129,14 @@ class Node:
             held = self.store.applied.get(origin, 0)
             assert held >= timestamp, f"{self.name} had {origin:#x} durable up to {timestamp}, and now up to {held}"
         self.world.tell(f"{self.name} starts as {self.store.origin:#x}, has applied {vector_text(self.store.applied)}")
+        peers = [PeerAddress(peer.identity.region, peer.identity.node, peer.name) for peer in self.first_peers()]
         self.replicator = Replicator(
             self.replica,
             self.identity,
-            [PeerAddress(peer.identity.region, peer.identity.node, peer.name) for peer in self.first_peers()],
+            peers,
             rng=Random(self.world.random.randrange(2**32)),
             settings=self.settings,
-            ring=self.ring_setup(),
+            ring=self.ring_setup() or unsharded_setup(self.identity, peers),
             topology=self.topology,
             clock=self.clock_watch(),
             awaits_sync=self.awaits_sync,
@@ -342,7 +344,7 @@ class Node:
                     due = at if self.rate == 1.0 else at / self.rate + 1e-9
                     self.world.after(max(0.0, due - self.world.now), self._timer, life, at)
             elif type(effect) is Acknowledged:
-                self._last_region = self._last_region.after(effect)
+                self._last_region = region_after(self._last_region, effect)
                 self._perform(self._last_region)
             else:
                 if type(effect) is RegionChanged:

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from everwrite.bindings import access
 from everwrite.server.common.placement.region_paths import Topology
-from everwrite.server.replication.protocol.peer import PeerAddress, PeerTable
+from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from tests.simulation.checkers.digests import check_digests
 from tests.simulation.harness.node import Node
 from tests.simulation.harness.scenario import Plan, Scenario
 from tests.simulation.scenarios.regions import RegionsScenario
+from tests.support.replication import unsharded_setup
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -41,7 +42,7 @@ class ExpiryNode(Node):
 
     def ring_setup(self) -> RingSetup:
         addresses = [PeerAddress(peer.identity.region, peer.identity.node, peer.name) for peer in self.peers]
-        setup = RingSetup.whole(self.identity, PeerTable(self.identity.region, addresses))
+        setup = unsharded_setup(self.identity, addresses)
         return replace(setup, database=self.store.database)
 
     def begin(self) -> None:

@@ -14,6 +14,7 @@ from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.common.planning.changes import Conditions
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.effective_rules import ClusterState
+from everwrite.server.common.settings.global_settings import policies_in
 from everwrite.server.common.settings.policies import Policies
 from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.control.config_sync.config_agent import Proposal
@@ -427,7 +428,7 @@ class FakeNode:
         )
         self.configuration.before_change.append(self._check)
         self.policies = Policies(open_store(1), {}, ("shop.carts:merge",))
-        self.configuration.followers.append(lambda _settings: self.policies.follow(self.configuration.policies()))
+        self.configuration.followers.append(lambda settings: self.policies.follow(policies_in(settings)))
         self.journal = no_journal(open_store(2))
         self.sharing = FakeSharing()
         self.state = "ready"

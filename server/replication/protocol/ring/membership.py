@@ -26,15 +26,7 @@ from everwrite.server.common.placement.file import RingFile, decode_rings, encod
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.placement.register import Register
-from everwrite.server.common.placement.ring import (
-    PARTITIONS,
-    Ring,
-    RingNode,
-    bitmap_of,
-    initial_ring,
-    partitions_in,
-    quorum_of,
-)
+from everwrite.server.common.placement.ring import PARTITIONS, Ring, bitmap_of, partitions_in, quorum_of
 from everwrite.server.replication.protocol.effects import Effect, Log, RingChanged, SendFrame
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
@@ -79,14 +71,6 @@ class RingSetup:
     version: RingFile | None = None
     founding: Ring | None = None
     joins: bool = False
-
-    @classmethod
-    def whole(cls, identity: Identity, peers: PeerTable) -> RingSetup:
-        """All nodes of the region hold everything."""
-        near = {peer.node for peer in peers if peer.region == identity.region}
-        names = {name for name in (identity.node, *near) if name is not None}
-        ring = initial_ring(identity.region, [RingNode(name) for name in sorted(names)], PARTITIONS, len(names))
-        return cls(ring)
 
 
 class Membership:

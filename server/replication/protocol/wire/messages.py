@@ -125,8 +125,8 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     configured, itself among them, sorted. `partitions` are those of which the speaker wants the changes, a bitmap
     (least significant bit first; empty: all), `ring` the ring of its region (see ring.py; empty: it knows none).
     `route`, from the node that dials: how it gets the other one's log to begin with. `requests`: the kinds of requests
-    that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py). `fragments`: the speaker
-    accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`. `features`: unused.
+    that the speaker answers, a bitmap as that of partitions. `fragments`: the speaker accepts `Fragment` and `Probe`.
+    `system_ms`: as in `Heartbeat`. `features`: unused.
     `placement`: the speaker's encoded `PlacementRule`, and `provisional`: whether it would adopt another one.
     `address`: HOST:PORT at which the speaker accepts peers; empty: it does not know.
     `ordered_pins`: a bit for each pin of the rule, set if it was added online; see online_pins.py.

@@ -408,9 +408,9 @@ def test_only_the_next_ring_can_be_proposed() -> None:
     assert not wire.register.propose(0.0, following(second, 3.0))
     assert not wire.register.propose(0.0, ring)
     assert wire.register.propose(0.0, second)
-    assert wire.register.proposing == second
+    assert wire.register._wanted == second
     wire.register.follow(second)
-    assert wire.register.proposing is None
+    assert wire.register._wanted is None
     assert wire.register.next_time() is None
 
 

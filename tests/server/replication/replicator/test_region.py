@@ -23,6 +23,11 @@ def shown(node: Node) -> tuple[int, int, bool]:
     return len(last.members), last.living, last.recovering
 
 
+def held(node: Node, replicas: int) -> int:
+    """The newest timestamp up to which so many members hold the node's own updates."""
+    return sorted(node.region[-1].acked, reverse=True)[replicas - 1]
+
+
 def test_a_quorum_is_a_majority() -> None:
     assert [quorum_of(replicas) for replicas in range(1, 8)] == [1, 2, 2, 3, 3, 4, 4]
 
@@ -150,7 +155,7 @@ def test_batches_and_acknowledgements_cause_no_housekeeping(monkeypatch: pytest.
     for number in range(200):
         timestamp = nodes[0].set(b"%d" % number, b"")
         network.run(0.005)
-        assert number == 0 or nodes[0].region[-1].held(3) >= timestamp
+        assert number == 0 or held(nodes[0], 3) >= timestamp
     # Heartbeats and timers of one second, beside 1,400 events of data.
     assert len(looks) < 150
 
@@ -160,9 +165,9 @@ def test_a_quorum_holds_what_a_majority_has_committed() -> None:
     network.cut(a.name, c.name)
     timestamp = a.set(b"key", b"value")
     network.run(0.01)
-    assert a.region[-1].held(2) >= timestamp > a.region[-1].held(3)
+    assert held(a, 2) >= timestamp > held(a, 3)
     network.heal(a.name, c.name, 0.001)
-    network.run_until(lambda: a.region[-1].held(3) >= timestamp)
+    network.run_until(lambda: held(a, 3) >= timestamp)
     assert b.store.get(b"key") == c.store.get(b"key") == b"value"
 
 
@@ -172,9 +177,9 @@ def test_what_is_applied_and_not_committed_is_not_held() -> None:
     timestamp = a.set(b"key", b"value")
     network.run(0.09)
     assert b.store.get(b"key") is not None
-    assert a.region[-1].held(2) < timestamp
+    assert held(a, 2) < timestamp
     network.run(0.02)
-    assert a.region[-1].held(2) >= timestamp
+    assert held(a, 2) >= timestamp
 
 
 def test_a_lost_connection_counts_at_once() -> None:
