@@ -27,6 +27,7 @@ from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.link_graph import Place
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import MESH, Topology
+from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.leadership.fitness import Fitness
 from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.machine import Leases
@@ -77,7 +78,6 @@ from everwrite.server.replication.protocol.wire.messages import (
     Reconciling,
     Refetch,
     Relayed,
-    Release,
     RingNews,
     RouteCounts,
     Subscriptions,

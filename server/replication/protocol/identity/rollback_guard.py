@@ -22,12 +22,13 @@ from everwrite.crdt.clock import merge
 from everwrite.errors import PeerError, ReadOnlyError, RolledBackError, StaleStoreError
 from everwrite.replica.identity import PeerAnswers, renaming_name, rollback_name
 from everwrite.replica.store import take_timestamp
+from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.effects import Effect, Fail
 from everwrite.server.replication.protocol.identity.origin_clashes import new_origins, wanted_origins
 from everwrite.server.replication.protocol.replicated_store import has_kept_log, rolled_back_origin
 from everwrite.server.replication.protocol.reports import known_runs
 from everwrite.server.replication.protocol.system_entries import RunEntry
-from everwrite.server.replication.protocol.wire.messages import Hello, Message, Refetch, Refetched, Release
+from everwrite.server.replication.protocol.wire.messages import Hello, Message, Refetch, Refetched
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
