@@ -130,8 +130,8 @@ def witness(status: Any) -> Iterator[Finding]:
         cause, advice = min(errors.values()), ""
         if cause == NO_WITNESS_SETTING:
             advice = f"run `everwrite config set replication.witness={name}@{found['address']}`"
-        elif "`everwrite upgrade finalize`" in cause:
-            advice = "finish the upgrade"
+        elif found["state"] == "degraded":
+            advice = f"restore the network path between {nodes} and {name}"
         yield Finding(
             f"the witness {name} at {found['address']} cannot be reached from {nodes} ({cause}), so the loss of a "
             "region may need an operator",

@@ -54,7 +54,7 @@ def each_node(status: Any, part: str) -> list[tuple[str, Any]]:
 def bring_back(status: Any, names: str) -> str:
     """The step that brings absent nodes back. `names` is a list of NODE or REGION/NODE; if it is empty, so is the step.
 
-    A node that runs and is refused needs no start.
+    A node that runs needs no start: it is refused, or has lost links.
     """
     refused = {
         name
@@ -62,9 +62,13 @@ def bring_back(status: Any, names: str) -> str:
         if node.get("refused")
         for name in (node["node"], f"{node['region']}/{node['node']}")
     }
+    lost = {name for node in status["nodes"] for name in node.get("missing_links", ())}
+    running = {f"{node['region']}/{node['node']}" for node in status["nodes"] if node["reachable"]}
+    unlinked = {name for each in lost & running for name in (each, each.partition("/")[2])}
     listed = names.split(", ") if names else []
     steps = {
-        "start": [name for name in listed if name not in refused],
+        "start": [name for name in listed if name not in refused | unlinked],
+        "restore the links to": [name for name in listed if name in unlinked],
         "end the refusal of": [name for name in listed if name in refused],
     }
     return " and ".join(f"{step} {', '.join(nodes)}" for step, nodes in steps.items() if nodes)

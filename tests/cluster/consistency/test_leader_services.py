@@ -177,6 +177,7 @@ def test_writes_from_another_region_are_read_at_local_quorum_ahead_of_the_log(cl
     links.heal()
     cluster.wait_whole()
 
+    leader, one, other = cluster.leader_first()  # the cut may have caused a handover
     # Whichever follower takes over, one of the two keys is only at the other.
     for follower, key in ((one, "without:one"), (other, "without:other")):
         for node in (far, *cluster.near.nodes):

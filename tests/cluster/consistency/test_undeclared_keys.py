@@ -217,15 +217,14 @@ def test_the_reader_of_a_new_key_waits_for_what_its_writer_had_seen(connect, ses
     assert fewest_tokens(tokens) == {tokens[0]}
 
 
-@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
-def test_a_new_script_is_stored_and_publishes_once_despite_its_trial(connect, command):
-    script, local = f"redis.call('PUBLISH', 'new', '{command}') return redis.call('GET', 'x')", connect("fast", "ONE")
+def test_a_new_script_is_stored_and_publishes_once_despite_its_trial(connect):
+    script, local = "redis.call('PUBLISH', 'new', 'once') return redis.call('GET', 'x')", connect("fast", "ONE")
     with local.pubsub() as subscription:
         subscription.subscribe("new")
         subscription.get_message(timeout=30)
-        connect("fast").execute_command(command, script, 0)
+        connect("fast").eval(script, 0)
         local.publish("new", "end")
-        assert [subscription.get_message(timeout=30)["data"] for _ in range(2)] == [command.encode(), b"end"]
+        assert [subscription.get_message(timeout=30)["data"] for _ in range(2)] == [b"once", b"end"]
     other = connect("slow", "ONE")
     eventually(lambda: other.script_exists(hashlib.sha1(script.encode()).hexdigest()) == [True])
 

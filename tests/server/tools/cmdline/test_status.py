@@ -176,6 +176,13 @@ def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run
     assert run([cluster(replace(WELL, missing_links=["eu/eu-1"]))], "--wait=0")[0] == 0
 
 
+def test_a_running_node_with_a_lost_link_needs_no_start(run):
+    margins = Margins(spare_replicas=0, absent_replicas=["us-1"])
+    reports = {"us/us-0": replace(WELL, margins=margins, missing_links=["us/us-1"]), "us/us-1": WELL}
+    out = run([cluster() | summarize([{"region": "us", "state": "healthy"}], reports, {})])[1]
+    assert "another node fails. Next: restore the links to us-1, and stop no other node" in out
+
+
 def test_a_node_without_an_uplink_is_named_once_with_the_effects(run):
     far = replace(WELL, missing_links=["us/us-0"])
     cut = replace(
