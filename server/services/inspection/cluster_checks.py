@@ -221,9 +221,9 @@ def _link_effects(status: Any, node: Any, others: list[Any]) -> str:
     totals = {each["region"]: each["ring"]["partitions"] for each in status["regions"] if each["ring"]}
     is_sharded = any(each["partitions"] != totals.get(each["region"]) for each in (node, *others))
     effects = ["writes between them may arrive late" if is_sharded else "writes replicate through other nodes"]
-    if vias := sorted({*node["detours"].values()}):
+    if vias := sorted({*node.get("detours", {}).values()}):
         effects.append(f"its requests go through {', '.join(vias)}")
-    if any(fault.startswith("no_") for fault in node["faults"]):
+    if any(fault.startswith("no_") for fault in node.get("faults", ())):
         effects.append("it leads only if no node is fitter")
     return "; ".join(effects)
 

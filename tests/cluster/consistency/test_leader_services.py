@@ -41,12 +41,12 @@ class Cluster:
         eventually(connected, seconds=10, what="all nodes are connected")
         self.near.wait_whole()
 
-    def leader_first(self) -> list[Node]:
+    def leader_first(self, *, caught_up: bool = True) -> list[Node]:
         """The nodes of `near`, once all are up and the first one leads and has caught up."""
 
         def leads(node: Node) -> bool:
             metrics = http_get(node.http_port, "/metrics")[1]
-            return b"_partitions_led 16" in metrics and b"_partitions_catching_up 0" in metrics
+            return b"_partitions_led 16" in metrics and (b"_partitions_catching_up 0" in metrics or not caught_up)
 
         self.wait_whole()
         [leader] = eventually(lambda: [*filter(leads, self.near.nodes)], seconds=READY_SECONDS, what="a leader")
@@ -177,7 +177,8 @@ def test_writes_from_another_region_are_read_at_local_quorum_ahead_of_the_log(cl
     links.heal()
     cluster.wait_whole()
 
-    leader, one, other = cluster.leader_first()  # the cut may have caused a handover
+    # The cut may have caused a handover, to a node that catches up only with the backlog.
+    leader, one, other = cluster.leader_first(caught_up=False)
     # Whichever follower takes over, one of the two keys is only at the other.
     for follower, key in ((one, "without:one"), (other, "without:other")):
         for node in (far, *cluster.near.nodes):
