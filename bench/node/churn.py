@@ -29,6 +29,7 @@ from everwrite import Database
 from everwrite.bindings import stream_access
 from tests.cluster.processes import REGIONS, Lab
 from tests.reference.stream_groups import Stream
+from tests.support import native
 
 KEY = b"queue"
 ROUNDS = 9
@@ -69,8 +70,8 @@ TYPES = {
         lambda db: list(db.sequence(KEY)),
     ),
     "stream": Type(
-        lambda db, name: stream_access.add(db, KEY, [b"job", name]),
-        lambda db, _: stream_access.trim(db, KEY, Stream(db, KEY).summary.length - 1),
+        lambda db, name: native.stream_add(db, KEY, [b"job", name]),
+        lambda db, _: native.stream_trim(db, KEY, Stream(db, KEY).summary.length - 1),
         lambda db: stream_access.entries(db, KEY),
     ),
     "keys": Type(lambda db, name: db.put(name, b"job"), Database.delete, lambda db: list(db.scan())),

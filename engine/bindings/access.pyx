@@ -13,24 +13,19 @@ from everwrite.keys.collections cimport (
     op_cardinality, op_map_get, op_map_increment, op_map_set, op_remove_elements, op_set_add, op_set_contains,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end
-from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_expire_at, op_persist, op_type
-from everwrite.keys.keyspace cimport SET_KEEPTTL, SET_NX, SET_XX
+from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_type
 from everwrite.keys.scans cimport (
     Elements, Keys, elements_close, elements_next, elements_open_from, key_scan_close, key_scan_next, key_scan_open,
 )
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
-from everwrite.types.hashes.field_ttls cimport op_field_deadline, op_field_expire_at
-from everwrite.types.strings.float_increments cimport (
-    FloatText, op_increment_float, op_map_increment_float, parse_long_double,
-)
-from everwrite.types.strings.strings cimport op_get, op_increment, op_set
+from everwrite.types.strings.strings cimport op_get, op_increment
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
 from everwrite.bindings.postponed_writes import repeats_postponed
-from everwrite.errors import TooLargeError, shown_key
+from everwrite.errors import TooLargeError
 from everwrite.types.table import KIND_NAMES, KIND_NUMBERS
 
 
@@ -52,33 +47,6 @@ def get(Store store not None, bytes key not None):
         store.lock()
         status = op_get(store.keyspace, name, &value)
     return released(store, status, value)
-
-
-@repeats_postponed
-def put(Store store not None, bytes key not None, bytes value not None, int64_t deadline_ms=0, str condition=None,
-        bint keep_ttl=False):
-    """Write a register; whatever the key held is replaced. Returns whether it was written.
-
-    `deadline_ms`: Unix ms, 0 for none. `condition`: "absent" or "present", else nothing is written.
-    """
-    cdef int flags = 0
-    cdef int status
-    cdef int committed
-    cdef bint found
-    cdef Slice old
-    cdef Slice name = bytes_slice(key)
-    cdef Slice text = bytes_slice(value)
-    if condition == "absent":
-        flags |= SET_NX
-    elif condition == "present":
-        flags |= SET_XX
-    if keep_ttl:
-        flags |= SET_KEEPTTL
-    with nogil:
-        store.lock()
-        status = op_set(store.keyspace, name, text, flags, deadline_ms, &old, &found)
-        committed = store.committer.commit_held()
-    return store.committer.settle(status, committed) == 1
 
 
 def delete(Store store not None, bytes key not None):
@@ -115,18 +83,6 @@ def deadline(Store store not None, bytes key not None):
     if at < -100:
         store._check(<int>(at + 100))
     return at if at >= 0 else None
-
-
-def expire_at(Store store not None, bytes key not None, int64_t deadline_ms):
-    """Set the deadline (Unix ms) of a key; 0 removes it. Returns whether anything changed."""
-    cdef int status
-    cdef int committed
-    cdef Slice name = bytes_slice(key)
-    with nogil:
-        store.lock()
-        status = op_expire_at(store.keyspace, name, deadline_ms) if deadline_ms else op_persist(store.keyspace, name)
-        committed = store.committer.commit_held()
-    return store.committer.settle(status, committed) == 1
 
 
 def increment(Store store not None, bytes key not None, int64_t amount):
@@ -280,47 +236,6 @@ def map_increment(Store store not None, bytes key not None, bytes field not None
     return result
 
 
-def increment_float(Store store not None, bytes key not None, bytes field, bytes amount not None):
-    """Add the float whose text is `amount` to a string, or to `field` of a map. Returns the new value's text.
-
-    Raises WrongTypeError; ValueError if the amount or the value is not a float, or the sum is not finite.
-    """
-    cdef FloatText result
-    cdef long double number = 0
-    cdef int status
-    cdef int committed
-    cdef bint of_map = field is not None
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(field or b"")
-    if not parse_long_double(bytes_slice(amount), &number):
-        raise ValueError(f"the amount {amount[:64]!r} is not a float")
-    with nogil:
-        store.lock()
-        if of_map:
-            status = op_map_increment_float(store.keyspace, name, item, number, &result)
-        else:
-            status = op_increment_float(store.keyspace, name, number, &result)
-        committed = store.committer.commit_held()
-    if status == Status.ERR_NOT_A_NUMBER or status == Status.ERR_OVERFLOW:
-        problem = "the sum is not finite" if status == Status.ERR_OVERFLOW else "the value is not a float"
-        raise ValueError(f"key {shown_key(key)}: {problem}; nothing was changed")
-    store.committer.settle(status, committed)
-    return result.data[: result.size]
-
-
-def field_deadline(Store store not None, bytes key not None, bytes field not None):
-    """The expiry time of a map's field in Unix ms; 0 if it has none, None if there is no such field."""
-    cdef int64_t deadline = 0
-    cdef int status
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(field)
-    with nogil:
-        store.lock()
-        status = op_field_deadline(store.keyspace, name, item, &deadline)
-        store.unlock()
-    return deadline if store._check(status) else None
-
-
 def has_field_ttls(Store store not None, bytes key not None):
     """Whether a field of the key may have a TTL."""
     cdef int status
@@ -332,20 +247,6 @@ def has_field_ttls(Store store not None, bytes key not None):
         found = store.keyspace.head.field_deadline != 0
         store.unlock()
     return store._check(status) > 0 and found
-
-
-def field_expire_at(Store store not None, bytes key not None, bytes field not None, int64_t deadline_ms):
-    """Set the expiry time of a map's field in Unix ms, or remove it with 0. Returns whether the field exists."""
-    cdef int status
-    cdef int committed
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(field)
-    with nogil:
-        store.lock()
-        status = op_field_expire_at(store.keyspace, name, item, deadline_ms)
-        committed = store.committer.commit_held()
-    store.committer.settle(status, committed)
-    return status == 1
 
 
 def keys(Store store not None, bytes start=b"", size_t limit=1000):

@@ -1,6 +1,6 @@
 """The content of a key as Python objects. replica/rewriting.pxd describes the native operations."""
 
-from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.clock cimport Dot
@@ -10,16 +10,15 @@ from everwrite.crdt.ttl.field_expiry cimport field_deadline as stored_field_dead
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.collections cimport op_remove_elements
 from everwrite.keys.data_type cimport DataType
-from everwrite.keys.elements cimport kind_content, put_next_written
+from everwrite.keys.elements cimport put_next_written
 from everwrite.keys.generic cimport op_clear, op_delete, op_expire_at, op_persist
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_copy, op_read_content
+from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_read_content
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, put_bytes, put_slice, put_u64,
-    reader_left, reader_of,
+    Reader, Slice, buffer_slice, get_slice, get_u64, put_bytes, put_slice, put_u64, reader_left, reader_of,
 )
 from everwrite.util.status cimport Status, check
 
@@ -158,25 +157,6 @@ def plain_strings(Store store not None, list keys not None, size_t bytes_max):
     return values
 
 
-def held_content(Store store not None, bytes key not None, str kind not None):
-    """The elements that a key stores of a kind, also if another kind hides them. TTLs are ignored."""
-    cdef Slice name = bytes_slice(key)
-    cdef Buffer content
-    cdef int status, number = KIND_NUMBERS[kind]
-    buffer_init(&content)
-    with nogil:
-        store.lock()
-        status = store.keyspace.begin(name)
-        if status >= 0:
-            status = kind_content(store.keyspace, number, SIZE_MAX, &content)
-        store.unlock()
-    try:
-        store._check(status)
-        return _decoded_elements(number, buffer_slice(&content))
-    finally:
-        buffer_free(&content)
-
-
 # ---- writing ----
 
 
@@ -212,13 +192,6 @@ def update_content(Store store not None, bytes key not None, old, new):
     _atomically(store, _update_locked, (store, key, old, new))
 
 
-def copy_key(Store store not None, bytes source not None, bytes target not None):
-    """Atomically replace `target` by the content of `source`, another key. Returns whether there is a source."""
-    if source == target:
-        raise ValueError("the source and the target are the same key")
-    return _atomically(store, _copy_locked, (store, source, target))
-
-
 cdef object _atomically(Store store, function, tuple arguments):
     results = []
     run_batch(store, [_collect], [(results, function, arguments)])
@@ -227,10 +200,6 @@ cdef object _atomically(Store store, function, tuple arguments):
 
 def _collect(list results, function, tuple arguments):
     results.append(function(*arguments))
-
-
-def _copy_locked(Store store, bytes source, bytes target):
-    return store._check(op_copy(store, bytes_slice(source), bytes_slice(target))) > 0
 
 
 def _add_locked(Store store, bytes key, content):

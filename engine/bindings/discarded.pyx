@@ -41,14 +41,6 @@ class Discarded(NamedTuple):
     content: tuple[tuple[bytes, bytes], ...] | None = None
 
 
-def keep_notes(Store store not None, bint wanted=True):
-    """From now on note what joins discard, or don't."""
-    with nogil:
-        store.lock()
-    store.keyspace.notes.wanted = wanted
-    store.unlock()
-
-
 def notes_bytes(Store store not None):
     """How much `take_notes` would take now, in bytes."""
     return store.keyspace.notes.taken.size

@@ -1,41 +1,25 @@
-"""Streams for Python: entries, the summary, and the records of its consumer groups.
+"""Streams for Python: entries, and the region of generated IDs.
 
 An ID is 16 bytes that sort as IDs do: milliseconds and sequence, both big-endian. An entry's *reference* is its ID
 followed by 8 bytes that name its writer; it differs even between entries that two regions gave the same ID.
 Every function raises `WrongTypeError` for a key of another type.
 """
 
-from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint32_t, uint64_t
-from libc.stdlib cimport free
-from libc.string cimport memset
+from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
 
-from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.clock cimport vector_covers
-from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY, MAX_VALUE
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.crdt.state cimport KIND_STREAM
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
-from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.types.streams.stream_format cimport STREAM_ID_BYTES, StreamId, load_id, store_id, stream_name_valid
-from everwrite.types.streams.streams cimport (
-    ADD_DONE, ID_EXPLICIT, ID_GENERATE, TRIM_MAX_LENGTH, EntryWalk, Summary, Trim, entries_next, entries_open,
-    entries_take, op_stream_add, op_stream_load, op_stream_trim, stream_delta_begin,
-)
-from everwrite.util.arguments cimport bytes_slice, bytes_slices, check_bytes, slice_bytes
-from everwrite.util.coding cimport Reader, Slice, empty_slice, get_slice, get_varint, put_bytes, reader_left, reader_of
-from everwrite.util.status cimport Status, fault_corrupt, fault_key
+from everwrite.storage.walk cimport walk_free
+from everwrite.types.streams.stream_format cimport STREAM_ID_BYTES, StreamId, load_id, store_id
+from everwrite.types.streams.streams cimport EntryWalk, entries_next, entries_open, entries_take
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Reader, Slice, get_slice, get_varint, reader_left, reader_of
 
 import zlib
-from collections import namedtuple
-
-from everwrite.bindings.postponed_writes import repeats_postponed
 
 MIN_ID = bytes(16)
 MAX_ID = b"\xff" * 16
-
-StreamSummary = namedtuple("StreamSummary", "length added last max_deleted writers", module=__name__)
-StreamWriter = namedtuple("StreamWriter", "id first last gap_start gap_end", module=__name__)
 
 
 cdef bytes _id_bytes(StreamId value):
@@ -59,49 +43,9 @@ cdef list _items(Slice body):
     return items
 
 
-cdef list _entry_values(Keyspace keys):
-    cdef size_t i
-    return [slice_bytes(keys.element.dots[i].value) for i in range(keys.element.size)]
-
-
-cdef bint _is_stable(Keyspace keys) noexcept:
-    cdef size_t i
-    for i in range(keys.element.size):
-        if not vector_covers(keys.background(), keys.element.dots[i].dot.origin, keys.element.dots[i].dot.timestamp):
-            return False
-    return True
-
-
 def set_region(Store store not None, region):
     """Derive the sequence part of generated IDs from a region's name. None: there is only one region."""
     store.keyspace.stream_id_tag = 0 if region is None else <uint32_t>(1 + zlib.crc32(region.encode()) % 999_999)
-
-
-def region_tag(Store store not None):
-    """The last six digits of the sequence part of generated IDs; 0 if there is only one region."""
-    return store.keyspace.stream_id_tag
-
-
-def summary(Store store not None, bytes key not None):
-    """The stream's `StreamSummary`, or None if the key does not exist."""
-    cdef Summary found
-    cdef size_t i
-    store.lock()
-    try:
-        if not store._check(op_stream_load(store.keyspace, bytes_slice(key), &found)):
-            return None
-        writers = [
-            tuple.__new__(StreamWriter, (
-                found.writers[i].id, _id_bytes(found.writers[i].first), _id_bytes(found.writers[i].last),
-                _id_bytes(found.writers[i].gap_start), _id_bytes(found.writers[i].gap_end),
-            ))
-            for i in range(found.writer_count)
-        ]
-    finally:
-        store.unlock()
-    return tuple.__new__(
-        StreamSummary, (found.length, found.added, _id_bytes(found.last), _id_bytes(found.max_deleted), writers)
-    )
 
 
 def entries(Store store not None, bytes key not None, low=MIN_ID, high=MAX_ID, count=None, *, reverse=False,
@@ -133,127 +77,3 @@ def entries(Store store not None, bytes key not None, low=MIN_ID, high=MAX_ID, c
     finally:
         store.unlock()
     return found
-
-
-def record(Store store not None, bytes key not None, bytes name not None):
-    """The values of an element, oldest first: none if it is absent, several after concurrent writes."""
-    store.lock()
-    try:
-        found = store._check(store.keyspace.load_as(bytes_slice(key), KIND_STREAM, bytes_slice(name)))
-        return _entry_values(store.keyspace) if found else []
-    finally:
-        store.unlock()
-
-
-def records(Store store not None, bytes key not None, bytes prefix not None, bytes start not None, Py_ssize_t count):
-    """(rest of the name, values, stable) of up to `count` elements named `prefix` + something from `start` on.
-
-    `stable`: the horizon covers the element's writes, so every write that was concurrent with them has arrived.
-    """
-    cdef Keyspace keys = store.keyspace
-    cdef Walk walk
-    cdef Slice rest
-    found = []
-    edge = prefix + start
-    store.lock()
-    try:
-        if not store._check(keys.begin_as(bytes_slice(key), KIND_STREAM)) or len(prefix) > MAX_KEY:
-            return found
-        try:
-            store._check(keys.walk_elements(KIND_STREAM, &walk))
-            store._check(put_bytes(&walk.prefix, <const char*>prefix, len(prefix)))
-            store._check(put_bytes(&walk.edge, <const char*>edge, len(edge)))
-            while len(found) < count and store._check(walk_next(&walk, keys.lsm, &rest)):
-                if walk_element(&walk, keys.lsm, &keys.element) < 0:
-                    store._check(fault_corrupt(b"key state", 0, b"an element can't be decoded"))
-                found.append((slice_bytes(rest), _entry_values(keys), _is_stable(keys)))
-        finally:
-            walk_free(&walk, keys.lsm)
-    finally:
-        store.unlock()
-    return found
-
-
-cdef int _put_elements(Keyspace keys, dict elements) except? -1:
-    cdef int status = Status.OK
-    for name, value in elements.items():
-        check_bytes(name)
-        if value is not None:
-            check_bytes(value)
-        if len(name) > MAX_KEY or (value is not None and len(value) > MAX_VALUE):
-            return fault_key(Status.ERR_TOO_LARGE, keys.loaded_key())
-        if not stream_name_valid(bytes_slice(name)):
-            raise ValueError(f"{name[:40]!r} is not the name of an element of a stream")
-        status = keys.load_element(KIND_STREAM, bytes_slice(name))
-        if status >= 0 and value is not None:
-            status = put_element(keys, KIND_STREAM, bytes_slice(name), ELEMENT_WRITE, bytes_slice(value), 0, True)
-        elif status > 0:
-            status = put_element(keys, KIND_STREAM, bytes_slice(name), 0, empty_slice(), 0, True)
-        if status < 0:
-            break
-    return status
-
-
-def write(Store store not None, bytes key not None, dict elements not None, *, last=None, max_deleted=None, added=None):
-    """Write elements by name (None removes one) and set fields of the summary, as one change.
-
-    Creates the stream if the key does not exist, unless the change only removes.
-    """
-    cdef Keyspace keys = store.keyspace
-    cdef Summary current
-    cdef int status
-    cdef bint writes = last is not None or max_deleted is not None or added is not None
-    for value in elements.values():
-        writes |= value is not None
-    store.lock()
-    try:
-        if not store._check(op_stream_load(keys, bytes_slice(key), &current)) and not writes:
-            return
-        if max_deleted is not None:
-            current.max_deleted = _id_of(max_deleted)
-        if last is not None:
-            # It may be lower than what other origins have recorded.
-            current.last = _id_of(last)
-            current.consolidate = True
-        if added is not None:
-            current.offset += <uint64_t>added - current.added
-            current.offset_version += 1
-        status = stream_delta_begin(keys, &current) if writes else delta_begin(keys) or put_removals(keys, KIND_STREAM)
-        if status >= 0:
-            status = _put_elements(keys, elements)
-        if status >= 0:
-            status = delta_end(keys)
-    finally:
-        store.unlock()
-    store.lock()
-    store.committer.checked_release(status)
-
-
-@repeats_postponed
-def add(Store store not None, bytes key not None, items, entry_id=None):
-    """Append an entry of alternating fields and values, and return its ID; None if `entry_id` is not above the last."""
-    cdef StreamId entry = _id_of(MIN_ID if entry_id is None else entry_id)
-    cdef int mode = ID_GENERATE if entry_id is None else ID_EXPLICIT
-    cdef size_t count = len(items)
-    cdef Trim untrimmed
-    cdef int status
-    if count == 0 or count % 2:
-        raise ValueError("an entry needs at least one field, and a value for each")
-    cdef Slice* slices = bytes_slices(items)
-    memset(&untrimmed, 0, sizeof(Trim))
-    store.lock()
-    status = op_stream_add(store.keyspace, bytes_slice(key), &entry, mode, slices, count, True, &untrimmed)
-    free(slices)
-    return _id_bytes(entry) if store.committer.checked_release(status) == ADD_DONE else None
-
-
-def trim(Store store not None, bytes key not None, uint64_t max_length):
-    """Remove the oldest entries beyond `max_length`, and return how many."""
-    cdef Trim rule
-    cdef int64_t removed
-    memset(&rule, 0, sizeof(Trim))
-    rule.rule = TRIM_MAX_LENGTH
-    rule.max_length = max_length
-    store.lock()
-    store.committer.checked_release(op_stream_trim(store.keyspace, bytes_slice(key), &rule, &removed))
-    return removed

@@ -31,7 +31,7 @@ cdef struct KindTraits:
     bint raw                # the feed of a live export has its elements as they are stored
     bint computed           # `value` applies the TTL, so the feed restates it when that changes
     bint tallied            # the head keeps the sum of its elements' `tally`
-    bint recent             # the previous release cannot read it; see `Keyspace.writes_recent_kinds`
+    bint recent             # a store that has it needs manifest version 4
     # From the type's attributes of the same name.
     int value_bytes         # of an element's write; -1: any number
     int packed_max          # live elements up to which it is packed; below `ranks.RANKED_FROM`

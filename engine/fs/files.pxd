@@ -59,7 +59,7 @@ cdef class Files:
 
 cdef class PosixFiles(Files):
     # The system calls, each as the system's own function behaves: -1 and errno, short counts, EINTR. The
-    # methods above are loops around them. `everwrite.fs.faulty_files` makes them fail.
+    # methods above are loops around them. Tests override them to make them fail.
     cdef int _sys_open(self, const char* path, int flags) noexcept nogil
     cdef int _sys_close(self, int handle) noexcept nogil
     cdef int64_t _sys_pread(self, int handle, void* data, size_t size, int64_t offset) noexcept nogil

@@ -180,7 +180,6 @@ cdef class Keyspace:
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
     cdef bint writes_json_runs          # every replica can read them; see json_runs.pxd
     cdef bint writes_lifetimes          # every replica can read them; see crdt/ttl/lifetimes.pxd
-    cdef bint writes_recent_kinds       # every replica can read the kinds with the trait `recent`
     cdef size_t pack_bytes              # of the largest pack; 0: nothing is packed. See packing.pxd.
     cdef bint all_freed                 # it is known to have no work
     cdef Buffer increment_hints         # see increment_hints.pxd

@@ -40,7 +40,7 @@ from everwrite.replica.identity_file cimport IdentityFile
 from everwrite.replica.receiving.inbound cimport BatchApplier
 from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.maintenance cimport Maintenance
-from everwrite.replica.sharding.partition_stats cimport partition_sizes, partition_sum
+from everwrite.replica.sharding.partition_stats cimport partition_sum
 from everwrite.replica.sharding.purge cimport Purger
 from everwrite.replica.sending.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport recover
@@ -928,14 +928,6 @@ cdef class Store:
     def partition_digest(self, size_t partition, int bits):
         """16 bytes that tell what the keys of one of 2 ** `bits` partitions hold: as `Store.digest`."""
         return partition_sum(self.keyspace, bits, partition).to_bytes(16, "little")
-
-    def partition_sizes(self, int bits):
-        """(keys, bytes) of each of 2 ** `bits` partitions, as lists of int: what moving it would come to, about.
-
-        Heads, those of deleted keys too, and elements, as they are stored, before compression. All of them are read;
-        others may use the store meanwhile.
-        """
-        return partition_sizes(self.keyspace, bits)
 
 
 def clock_of(Store store not None):

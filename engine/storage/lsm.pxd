@@ -90,7 +90,6 @@ cdef class Lsm(LsmFiles):
     # All of them: 1 standing on an entry, 0 there is none, negative error. A key given may be what key() returned.
     cdef int seek(self, LsmIterator* it, Slice key) noexcept nogil      # first entry >= key
     cdef int seek_for_prev(self, LsmIterator* it, Slice key) noexcept nogil     # last entry <= key
-    cdef int seek_last(self, LsmIterator* it) noexcept nogil
     # They may be mixed; turning round costs a seek. 0 when the iterator stood on nothing.
     cdef int next(self, LsmIterator* it) noexcept nogil
     cdef int prev(self, LsmIterator* it) noexcept nogil

@@ -3,7 +3,7 @@
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdlib cimport free
-from libc.stdint cimport SIZE_MAX, UINT32_MAX, int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport SIZE_MAX, UINT32_MAX, int64_t, uint32_t, uint64_t
 
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.dead_ranges cimport RUN_MIN, DeadRange, RangeTree
@@ -13,7 +13,7 @@ from everwrite.storage.memtable cimport (
 )
 from everwrite.storage.merge_iterator cimport (
     Merge, merge_add_memtable, merge_add_run, merge_free, merge_init, merge_key, merge_next, merge_previous,
-    merge_refresh_newest, merge_removed, merge_seek, merge_seek_back, merge_seek_last, merge_seek_within, merge_value,
+    merge_refresh_newest, merge_removed, merge_seek, merge_seek_back, merge_seek_within, merge_value,
 )
 from everwrite.storage.overflow cimport begin_overflow
 from everwrite.storage.prefix_filter cimport table_search
@@ -460,14 +460,6 @@ cdef class Lsm(LsmFiles):
 
     cdef int seek_for_prev(self, LsmIterator* it, Slice key) noexcept nogil:
         return _move_from(self, it, key, True, True)
-
-    cdef int seek_last(self, LsmIterator* it) noexcept nogil:
-        cdef uint8_t nothing = 0
-        cdef Slice key = slice_of(&nothing, 0)
-        cdef int status = self._prepare(it, &key)
-        if status < 0:
-            return status
-        return _settle(self, it, merge_seek_last(&it.merge, self.cache), True, False)
 
     cdef int next(self, LsmIterator* it) noexcept nogil:
         return _step(self, it, False)

@@ -533,20 +533,6 @@ cdef int cursor_seek_back(MemtableCursor* c, Memtable* t, Slice key, bint or_equ
     return Status.OK
 
 
-cdef int cursor_seek_last(MemtableCursor* c, Memtable* t) noexcept nogil:
-    cdef void* node
-    cdef uint32_t _level
-    cdef int status = _start(c, t)
-    if status <= 0:
-        return status
-    node = t.root
-    for _level in range(t.height):
-        node = (<Inner*>node).children[(<Inner*>node).count]
-    c.leaf = <Leaf*>node
-    _settle_before(c, c.leaf.count)
-    return Status.OK
-
-
 cdef int cursor_next(MemtableCursor* c) noexcept nogil:
     if order_update(c.table) < 0:
         return Status.ERR_MEMORY

@@ -44,10 +44,9 @@ cdef void merge_add_run(Merge* m, TableRun run) noexcept nogil
 cdef void merge_add_tables(Merge* m, const TableSet* tables, size_t first, size_t stop) noexcept nogil
 
 # All of them: 1 standing on an entry, 0 there is none, negative error. The seeks: the first entry whose key is
-# >= `key`; the last whose key is <= `key`, or < `key`; the last of all. `key` must not lie in the merge's sources.
+# >= `key`; the last whose key is <= `key`, or < `key`. `key` must not lie in the merge's sources.
 cdef int merge_seek(Merge* m, BlockCache cache, Slice key) noexcept nogil
 cdef int merge_seek_back(Merge* m, BlockCache cache, Slice key, bint or_equal) noexcept nogil
-cdef int merge_seek_last(Merge* m, BlockCache cache) noexcept nogil
 # As `merge_seek` after an earlier one, but only forward, and cheaper for a key that is near.
 cdef int merge_advance(Merge* m, BlockCache cache, Slice key) noexcept nogil
 # They leave all entries of the current key behind.

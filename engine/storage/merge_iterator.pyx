@@ -10,7 +10,6 @@ from everwrite.storage.memtable_order cimport (
     cursor_previous,
     cursor_seek,
     cursor_seek_back,
-    cursor_seek_last,
 )
 from everwrite.storage.prefix_filter cimport run_may_have_prefix
 from everwrite.storage.table_cursor cimport (
@@ -172,13 +171,6 @@ cdef int _source_seek_back(Source* source, BlockCache cache, Slice key, bint or_
     return _arrived(source, cursor_seek_back(&source.memory, source.memory.table, key, or_equal))
 
 
-cdef int _source_seek_last(Source* source, BlockCache cache) noexcept nogil:
-    if source.file.table != NULL:
-        _switch_table(source, source.run.count - 1)
-        return _arrived(source, _onward_back(source, cache, table_cursor_seek_last(&source.file, cache)))
-    return _arrived(source, cursor_seek_last(&source.memory, source.memory.table))
-
-
 # ---- the order of the sources ----
 
 cdef inline bint _goes_before(const Source* a, const Source* b, bint backwards) noexcept nogil:
@@ -269,17 +261,6 @@ cdef int merge_seek_within(
         if status == 1:
             status = _source_seek_back(source, cache, key, or_equal) if backwards else _source_seek(source, cache, key)
         if not _gather(m, source, status, &result):
-            break
-    return result
-
-
-cdef int merge_seek_last(Merge* m, BlockCache cache) noexcept nogil:
-    cdef size_t i
-    cdef int result = 0
-    m.live = 0
-    m.backwards = True
-    for i in range(m.count):
-        if not _gather(m, &m.sources[i], _source_seek_last(&m.sources[i], cache), &result):
             break
     return result
 

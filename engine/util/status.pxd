@@ -27,7 +27,6 @@ cdef enum Status:
     ERR_SIBLINGS = -21        # a register of which several values are left, where one is wanted
     ERR_TOO_MANY = -22        # siblings that a writer hasn't seen
     ERR_MISSED = -23          # the device is reading a block for a command that will run again; see `Attempt`
-    ERR_VERSION = -24         # the cluster version does not allow the key's type yet
 
 
 cdef enum:

@@ -13,9 +13,9 @@ from typing import NoReturn
 
 import everwrite
 from everwrite.fs.files import PosixFiles
-from everwrite.fs.watched_files import WatchedFiles
 from tests.crash.plan import Plan
 from tests.reference.dictionary import Source, apply
+from tests.support.native import WatchedFiles
 
 # What is told: one letter, then a number (the origin, the thread, or the backup's number).
 MESSAGE = struct.Struct("<cQ")

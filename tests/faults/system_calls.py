@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import everwrite
-from everwrite.fs.faulty_files import FaultyFiles
 from tests.faults.matrix import Broken, FaultyRun, clear, make_fault_steps
 from tests.faults.script import FOLDER, Run, Step, fault_arguments, make_options, shown_by
 from tests.reference.dictionary import State
+from tests.support.native import FaultyFiles
 
 # Half of what was asked is done, but at least a byte: nothing means the end of a file.
 SHORT = -1

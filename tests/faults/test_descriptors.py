@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 import everwrite
-from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
+from tests.support.native import FaultyFiles, WatchedFiles
 
 WRITER = """
 import errno, os, resource, sys, time

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from everwrite.errors import StorageError
-from everwrite.fs.faulty_files import FaultyFiles
 from tests.faults.matrix import Broken, make_fault_steps
 from tests.faults.script import Run, Step, make_options
 from tests.faults.system_calls import FAULTS, SHORT, Decision, SystemCallRun, count_calls, fail_every_call
+from tests.support.native import FaultyFiles
 from tests.support.sampling import brief, seed_range
 
 STEPS = 14

@@ -56,7 +56,7 @@ def test_ruff_format() -> None:
 def test_cython_lint() -> None:
     from cython_lint.cython_lint import PYCODESTYLE_CODES
 
-    files = sources(".pyx", ".pxd")
+    files = [*sources(".pyx", ".pxd"), *sorted(ROOT.glob("tests/support/native/*.pyx"))]
     # cython-lint would start pycodestyle once for each file, which takes longer than the checks.
     run("cython_lint.cython_lint", "--no-pycodestyle", files=files)
     run("pycodestyle", f"--ignore={','.join(PYCODESTYLE_CODES)}", "--max-line-length=120", "--filename=*", files=files)

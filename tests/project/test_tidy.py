@@ -97,7 +97,11 @@ def test_what_catches_everything_raises_it_again_or_says_why_not() -> None:
 
 
 # What tests put in the place of files, where it doesn't matter.
-SLOW_FILES = {"engine/fs/faulty_files.pyx", "engine/fs/memory_files.pyx", "engine/fs/watched_files.pyx"}
+SLOW_FILES = {
+    "engine/fs/memory_files.pyx",
+    "tests/support/native/faulty_files.pyx",
+    "tests/support/native/watched_files.pyx",
+}
 
 
 def gil_takers(path: Path) -> Iterator[str]:

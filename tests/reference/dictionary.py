@@ -15,6 +15,7 @@ import everwrite
 from everwrite.bindings import access, stream_access
 from everwrite.documents import operations
 from tests.reference.sketch import estimate, groups_of, union
+from tests.support import native
 from tests.support.documents import run, shown
 
 # What a key shows: a string or counter, a set, a map, or of the other kinds their name and what they show: of a
@@ -210,9 +211,9 @@ def apply(db: everwrite.Database, operation: Operation) -> None:
         case "remove_items":
             del db.sequence(key)[operation.amount : operation.amount + ITEMS_REMOVED]
         case "add_entry":
-            stream_access.add(db, key, parts)
+            native.stream_add(db, key, parts)
         case "trim_entries":
-            stream_access.trim(db, key, operation.amount)
+            native.stream_trim(db, key, operation.amount)
         case "merge_document":
             run(db, operations.merge, "$", _patch(operation), key=key)
         case "grant":

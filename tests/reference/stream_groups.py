@@ -17,8 +17,10 @@ from typing import Final, NamedTuple
 import msgpack
 
 from everwrite.bindings import stream_access
-from everwrite.bindings.stream_access import MAX_ID, MIN_ID, StreamSummary
+from everwrite.bindings.stream_access import MAX_ID, MIN_ID
 from everwrite.replica.store import Store
+from tests.support import native
+from tests.support.native import StreamSummary
 
 __all__ = ["ID_BYTES", "Consumer", "Entry", "Group", "Pending", "Stream"]
 
@@ -56,7 +58,7 @@ class Stream:
     def __init__(self, store: Store, key: bytes) -> None:
         self.store = store
         self.key = key
-        summary = stream_access.summary(store, key)
+        summary = native.stream_summary(store, key)
         self.exists = summary is not None
         self.summary = summary or _NO_SUMMARY
 
@@ -80,12 +82,12 @@ class Stream:
         found = {reference for each in ids for reference, _ in self.entries(each, each)}
         if found:
             highest = max(max(found)[:ID_BYTES], self.summary.max_deleted)
-            stream_access.write(self.store, self.key, {_ENTRY + each: None for each in found}, max_deleted=highest)
+            native.stream_write(self.store, self.key, {_ENTRY + each: None for each in found}, max_deleted=highest)
         return len(found)
 
     def group(self, name: bytes) -> Group | None:
         """The group of this name, if there is one."""
-        values = stream_access.record(self.store, self.key, _GROUP + name)
+        values = native.stream_record(self.store, self.key, _GROUP + name)
         return Group(self, name, values) if values else None
 
     def groups(self) -> list[Group]:
@@ -93,10 +95,10 @@ class Stream:
         return [Group(self, name, values) for name, values, _ in self.records(_GROUP)]
 
     def records(self, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, list[bytes], bool]]:
-        """`stream_access.records`, in growing pages."""
+        """`native.stream_records`, in growing pages."""
         size = 2
         while True:
-            page = stream_access.records(self.store, self.key, prefix, start, size)
+            page = native.stream_records(self.store, self.key, prefix, start, size)
             yield from page
             if len(page) < size:
                 return
@@ -164,7 +166,7 @@ class Group:
             state = self._epoch, self._floor, self.last_id, self.entries_read, cursors
             self._changes[_GROUP + self.name] = msgpack.packb(state)
         self._collect_acknowledgements()
-        stream_access.write(self.stream.store, self.stream.key, self._changes)
+        native.stream_write(self.stream.store, self.stream.key, self._changes)
         self._changes, self._moved = {}, False
         del self._has_acknowledgements
 
@@ -173,7 +175,7 @@ class Group:
         names = [_GROUP + self.name]
         for prefix in (tag + self._scope for tag in (_CONSUMER, _PENDING, _ACKNOWLEDGED)):
             names += [prefix + rest for rest, _, _ in self.stream.records(prefix)]
-        stream_access.write(self.stream.store, self.stream.key, dict.fromkeys(names))
+        native.stream_write(self.stream.store, self.stream.key, dict.fromkeys(names))
 
     def _write(self, tag: bytes, rest: bytes, value: bytes) -> None:
         self._changes[tag + self._scope + rest] = value
@@ -265,7 +267,7 @@ class Group:
 
     def consumer(self, name: bytes) -> Consumer | None:
         """The consumer of this name, if there is one."""
-        values = stream_access.record(self.stream.store, self.stream.key, _CONSUMER + self._scope + name)
+        values = native.stream_record(self.stream.store, self.stream.key, _CONSUMER + self._scope + name)
         return _merged_consumer(values) if values else None
 
     def consumers(self) -> dict[bytes, Consumer]:
@@ -315,17 +317,17 @@ class Group:
         found = {pending.reference for each in ids for pending in self.pending(each, each)}
         for reference in found:
             self.drop_pending(reference)
-        if stream_access.region_tag(self.stream.store):
+        if native.stream_region_tag(self.stream.store):
             # Another region may deliver or claim the entry before it hears of this; the tombstone overrides that.
             self._changes.update({_ACKNOWLEDGED + self._scope + reference: b"" for reference in found})
         return len(found)
 
     @cached_property
     def _has_acknowledgements(self) -> bool:
-        return bool(stream_access.records(self.stream.store, self.stream.key, _ACKNOWLEDGED + self._scope, b"", 1))
+        return bool(native.stream_records(self.stream.store, self.stream.key, _ACKNOWLEDGED + self._scope, b"", 1))
 
     def _is_acknowledged(self, reference: bytes) -> bool:
-        return bool(stream_access.record(self.stream.store, self.stream.key, _ACKNOWLEDGED + self._scope + reference))
+        return bool(native.stream_record(self.stream.store, self.stream.key, _ACKNOWLEDGED + self._scope + reference))
 
     def _collect_acknowledgements(self) -> None:
         """Remove tombstones that every member has seen, with the pending records that they override."""

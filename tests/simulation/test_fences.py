@@ -14,7 +14,6 @@ import msgspec
 import pytest
 import trio
 
-from everwrite.bindings.access import field_expire_at
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.late_writes import written_after
 from everwrite.crdt.clock import merge
@@ -34,6 +33,7 @@ from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import complete
 from tests.support.kinds import SAMPLES
+from tests.support.native import field_expire_at
 from tests.support.sampling import seeds
 from tests.support.stores import collect_garbage, join_state, open_store, replayed
 

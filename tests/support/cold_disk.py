@@ -5,7 +5,7 @@ import threading
 import traceback
 from pathlib import Path
 
-from everwrite.fs.faulty_files import FaultyFiles
+from tests.support.native import FaultyFiles
 
 PAGE_BYTES = 4096
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from everwrite.api.database import Database
 from everwrite.bindings import stream_access
 from everwrite.documents import operations
+from tests.support import native
 from tests.support.documents import run, shown
 
 
@@ -60,7 +61,7 @@ SAMPLES = {
         lambda db, key, n: db.sequence(key).extend([b"%d" % n] * 2), lambda db, key: [*db.sequence(key)]
     ),
     "stream": Sample(
-        lambda db, key, n: stream_access.add(db, key, [b"field", b"%d" % n]),
+        lambda db, key, n: native.stream_add(db, key, [b"field", b"%d" % n]),
         lambda db, key: [*stream_access.entries(db, key)],
     ),
     "json": Sample(_write_document, shown),

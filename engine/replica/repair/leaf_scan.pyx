@@ -406,11 +406,6 @@ def keys_from(Keyspace keyspace not None, leaves, bytes start not None, size_t c
     return keys, found.start.data[1 : found.start.size]
 
 
-def scan_leaves(Store store not None, leaves, *, by_hash=None):
-    """`scan_portions` at once."""
-    return finished(scan_portions(store, leaves, by_hash=by_hash))
-
-
 def finished(portions):
     """What a generator returns when it is resumed to the end."""
     while True:

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from everwrite.server.commands.resp.resp import Error, Simple, parse_float
+from everwrite.server.commands.resp.resp import Error, Simple
 
 __all__ = [
     "LATER",
-    "NOT_FLOAT",
     "NOT_INTEGER",
     "OK",
     "RESERVED_KEY",
     "SYNTAX",
     "WRONG_TYPE",
     "CommandError",
-    "double",
     "integer",
     "shown",
     "word",
@@ -24,7 +22,6 @@ __all__ = [
 
 OK: Final = Simple("OK")
 NOT_INTEGER: Final = Error("ERR value is not an integer or out of range")
-NOT_FLOAT: Final = Error("ERR value is not a valid float")
 RESERVED_KEY: Final = Error("ERR the key begins with a prefix that is reserved for the databases 1 to 15")
 SYNTAX: Final = Error("ERR syntax error")
 WRONG_TYPE: Final = Error("WRONGTYPE Operation against a key holding the wrong kind of value")
@@ -57,14 +54,6 @@ def integer(arg: bytes, error: str = NOT_INTEGER) -> int:
         if b"%d" % value == arg and -(1 << 63) <= value < 1 << 63:
             return value
     raise CommandError(error)
-
-
-def double(arg: bytes, error: str = NOT_FLOAT) -> float:
-    """Parse a float as Redis does: infinities are accepted, NaN is not. Raises `CommandError(error)`."""
-    value = parse_float(arg)
-    if value is None:
-        raise CommandError(error)
-    return value
 
 
 def wrong_arity(name: str) -> CommandError:

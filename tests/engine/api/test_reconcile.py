@@ -21,7 +21,7 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import EXAMPLES_MAX, Initiator, Responder
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import contexts
-from everwrite.replica.repair.leaf_scan import scan_leaves, scan_portions
+from everwrite.replica.repair.leaf_scan import finished, scan_portions
 from tests.support.sampling import examples
 
 LEAVES = 1 << 14
@@ -230,12 +230,12 @@ def test_few_leaves_read_by_hash_are_what_a_scan_of_all_finds() -> None:
     # All places where a key may lie.
     assert statistics["tables"] > 1
     assert statistics["memtable_keys"]
-    items, keys = scan_leaves(db, range(LEAVES), by_hash=False)
+    items, keys = finished(scan_portions(db, range(LEAVES), by_hash=False))
     assert set(keys) >= {key for key, _ in db._keys(b"")}
     leaves = items["hash"] >> np.uint64(64 - 14)
     for chosen in (random.sample(range(LEAVES), 256), [0], [LEAVES - 1], range(7000, 7200), []):
         inside = np.isin(leaves, np.array(chosen, np.uint64))
-        few, names = scan_leaves(db, chosen, by_hash=True)
+        few, names = finished(scan_portions(db, chosen, by_hash=True))
         assert np.array_equal(few, items[inside])
         assert names == [key for key, taken in zip(keys, inside, strict=True) if taken]
 

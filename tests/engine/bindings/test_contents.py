@@ -6,11 +6,13 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.bindings import access
-from everwrite.bindings.contents import add_content, copy_key, read_content, update_content
+from everwrite.bindings.contents import add_content, read_content, update_content
 from everwrite.errors import ProtocolError
 from everwrite.types.content import NO_CONTENT, KeyContent
 from everwrite.types.table import TYPE_NAMES
+from tests.support import native
 from tests.support.kinds import SAMPLES
+from tests.support.native import copy_key
 from tests.support.stores import exchange, open_store, replayed
 
 KEY = b"key"
@@ -82,7 +84,7 @@ def test_field_ttls_are_content_and_expired_fields_are_not() -> None:
     fields = {b"%05d" % number: b"v" * 100 for number in range(6000)}  # several pages
     db.map(KEY).set(fields)
     for name, expiry_ms in ((b"00000", 2000), (b"00001", 9000), (b"05999", 8000)):
-        access.field_expire_at(db, KEY, name, expiry_ms)
+        native.field_expire_at(db, KEY, name, expiry_ms)
     db.set_time(3000)
     del fields[b"00000"]
     expected = KeyContent("map", tuple(fields.items()), {b"00001": 9000, b"05999": 8000})

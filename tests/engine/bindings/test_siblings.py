@@ -11,11 +11,12 @@ from hypothesis import strategies as st
 
 import everwrite
 from everwrite import Database
-from everwrite.bindings.discarded import keep_notes, notes_bytes, take_notes
+from everwrite.bindings.discarded import notes_bytes, take_notes
 from everwrite.errors import Behind, ConfigError, NotAnIntegerError, SiblingsError, TooManySiblingsError, WrongTypeError
 from tests.reference.oracle import Effect
 from tests.reference.siblings import policy_write, siblings_left
 from tests.reference.vocabulary import Dot
+from tests.support.native import keep_notes
 from tests.support.sampling import examples
 from tests.support.stores import open_store
 

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everwrite.crdt.positions import between, is_position
 from tests.reference import positions as twin
+from tests.support.native import between, is_position
 from tests.support.sampling import examples, sized
 
 

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from everwrite.api.database import Database
-from everwrite.bindings.contents import copy_key
-from everwrite.bindings.discarded import keep_notes, take_notes
+from everwrite.bindings.discarded import take_notes
 from everwrite.bindings.json_access import Documents, read_text
 from everwrite.documents import operations
 from everwrite.documents.paths import compile_path
@@ -19,6 +18,7 @@ from everwrite.types.json.json_view import location_of
 from tests.reference import json_model
 from tests.reference.json_model import ABSENT, Node, Replica
 from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
+from tests.support.native import copy_key, keep_notes
 from tests.support.sampling import seed_range, seeds
 from tests.support.stores import assert_join_laws, exchange, join_state, open_store, send_changes, stream_changes
 

@@ -5,11 +5,12 @@ import random
 
 import pytest
 
-from everwrite.bindings.contents import add_content, copy_key, read_content
+from everwrite.bindings.contents import add_content, read_content
 from everwrite.errors import ProtocolError, TooLargeError
 from everwrite.server.commands.handlers.internal import loading
 from everwrite.types.content import KeyContent
 from everwrite.types.json.json_text import VALUES_MAX
+from tests.support.native import copy_key
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, open_store
 

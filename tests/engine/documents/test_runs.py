@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 
 from everwrite.api.database import Database
-from everwrite.bindings.contents import add_content, copy_key
-from everwrite.bindings.discarded import keep_notes, take_notes
+from everwrite.bindings.contents import add_content
+from everwrite.bindings.discarded import take_notes
 from everwrite.bindings.json_access import read_text
 from everwrite.documents.operations import append, clear, delete, increment, insert, pop, put, trim
 from everwrite.errors import JsonError, TooLargeError
 from everwrite.server.commands.handlers.internal.loading import content_pages
 from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
+from tests.support.native import copy_key, keep_notes
 from tests.support.sampling import seeds, sized
 from tests.support.stores import exchange, join_state, open_store, replayed, stream_changes
 

@@ -5,8 +5,9 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from everwrite.bindings import access, contents, stream_access
+from everwrite.bindings import access, stream_access
 from everwrite.errors import EverwriteError
+from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.mirror import Mirror
 from tests.support.sampling import parts, seed_range
@@ -32,7 +33,7 @@ def write(db, rng, kinds):
             lambda: db.map(key).set({name: value}),
             lambda: db.map(key).increment(name),
             lambda: db.map(key).pop(name),
-            lambda: access.field_expire_at(db, key, name, now + rng.randrange(1, 20)),
+            lambda: native.field_expire_at(db, key, name, now + rng.randrange(1, 20)),
         ],
         "zset": [
             lambda: db.sorted_set(key).add(name, number),
@@ -46,9 +47,9 @@ def write(db, rng, kinds):
             db.sequence(key).pop,
         ],
         "stream": [
-            lambda: stream_access.add(db, key, [name, value]),
-            lambda: stream_access.trim(db, key, 1),
-            lambda: contents.copy_key(db, key, rng.choice([each for each in KEYS if each != key])),
+            lambda: native.stream_add(db, key, [name, value]),
+            lambda: native.stream_trim(db, key, 1),
+            lambda: native.copy_key(db, key, rng.choice([each for each in KEYS if each != key])),
         ],
         "json": [
             lambda: document.set("$", {"p": tree, "q": {"p": 0}}, condition="absent"),

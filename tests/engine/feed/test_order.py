@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from everwrite.bindings import contents
 from everwrite.errors import WrongTypeError
 from tests.engine.feed.test_watch import drain
+from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.sampling import parts, seed_range
 from tests.support.stores import exchange, open_store, send_changes
@@ -18,7 +18,7 @@ WRITES = {
     "string": lambda db, value: db.put(KEY, value),
     "delete": lambda db, value: db.delete(KEY),
     "hash": lambda db, value: db.map(KEY).set({b"f": value}),
-    "copy": lambda db, value: (db.map(b"from").set({b"f": value}), contents.copy_key(db, b"from", KEY)),
+    "copy": lambda db, value: (db.map(b"from").set({b"f": value}), native.copy_key(db, b"from", KEY)),
     "other field": lambda db, value: [db.map(key).set({b"g": b""}) for key in (b"from", KEY)],
     "multi": lambda db, value: db.multi(KEY).set(value),
     "max": lambda db, value: db.max(KEY).update(int(value)),

@@ -7,10 +7,9 @@ from contextlib import closing
 import pytest
 
 import everwrite
-from everwrite.bindings import contents
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.feed.cursor import Remainder, Shard, decode_cursor, encode_cursor, join_shards
-from tests.support import ROOT
+from tests.support import ROOT, native
 from tests.support.compiled import patch_compiled
 from tests.support.mirror import Mirror
 from tests.support.sampling import seeds
@@ -99,7 +98,7 @@ def test_a_repair_does_not_cost_other_keys_their_own_values(pair):
 REWRITES = {
     "string": lambda db, key, value: (db.delete(key), db.put(key, value)),
     "hash": lambda db, key, value: (db.delete(key), db.map(key).set({b"f": value})),
-    "copy": lambda db, key, value: (db.map(b"from").set({b"f": value}), contents.copy_key(db, b"from", key)),
+    "copy": lambda db, key, value: (db.map(b"from").set({b"f": value}), native.copy_key(db, b"from", key)),
     "multi": lambda db, key, value: db.multi(key).set(value),
     "json": lambda db, key, value: db.json(key).set("$", {"f": int(value)}),
 }

@@ -11,7 +11,7 @@ import pytest
 import everwrite
 from everwrite.fs.files import Files, PosixFiles
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
+from tests.support.native import WatchedFiles
 
 Answer = int | tuple[int, int] | None
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 import everwrite
-from everwrite.bindings import access, contents
+from everwrite.bindings import access
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body
@@ -19,6 +19,7 @@ from everwrite.replica.receiving.fused_groups import fuse_groups
 from everwrite.replica.receiving.whole_writes import edits_as_writes
 from everwrite.replica.store import take_timestamp
 from tests.simulation.scenarios.transactions import run_pipeline
+from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.sampling import seeds
 from tests.support.stores import join_state, send_changes
@@ -62,7 +63,7 @@ def replayed(source, into, cut_ms, snapshot_end=0, partitions=EVERYTHING):
 
 def shown(store):
     return {
-        key: store[key] if kind == "string" else contents.held_content(store, key, kind)
+        key: store[key] if kind == "string" else native.held_content(store, key, kind)
         for key, kind in access.keys(store)
     }
 

@@ -16,7 +16,6 @@ from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.horizons import Horizon
 from everwrite.errors import CorruptionError, GapError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
 from everwrite.integrity.scrub import Finding, scrub_store
 from everwrite.integrity.table_patch import LiveTables
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
@@ -26,7 +25,9 @@ from everwrite.storage.picker import full_merge_step
 from everwrite.storage.table_verify import table_flushes
 from everwrite.util.status import last_table_fault
 from tests.simulation.harness.storage_faults import FAULTS, damage, table_paths
+from tests.support import native
 from tests.support.kinds import SAMPLES
+from tests.support.native import WatchedFiles
 from tests.support.sampling import sized
 from tests.support.small_parts import use_small_parts
 
@@ -58,7 +59,7 @@ def write(db, random, count):
         else:
             SAMPLES[kind].write(db, key, random.randrange(1, 50))
         if random.random() < 0.3:
-            access.expire_at(db, key, NOW_MS + random.randrange(10**6, 10**7))
+            native.expire_at(db, key, NOW_MS + random.randrange(10**6, 10**7))
 
 
 def collect(db, *members):
@@ -306,7 +307,7 @@ def test_a_lost_expiry_index_needs_no_replica(files, peer):
     with open_store(files, 1) as db:
         keys = [Random(n).randbytes(100) for n in range(300)]
         for number, key in enumerate(keys):
-            access.put(db, key, b"", NOW_MS + 1000 + number)
+            native.put(db, key, b"", NOW_MS + 1000 + number)
         db.compact_all()
         flip_at(files, table_paths(files)[0], (NOW_MS + 1150).to_bytes(8, "big") + keys[150])
         heal(files, db)

@@ -11,10 +11,11 @@ from everwrite.bindings.expired_keys import count_expired, reap_chosen, reap_cre
 from everwrite.bindings.freeing_steps import FreeingSteps
 from everwrite.crdt.key_filter import ALL_KEYS
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
-from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.keys.ttl.expiry import ReapScan
 from everwrite.replica.repair.digest_rebuild import rebuild
+from tests.support import native
 from tests.support.cold_disk import ColdDisk
+from tests.support.native import FaultyFiles
 
 START_MS = 1_800_000_000_000
 
@@ -73,7 +74,7 @@ def test_freeing_waits_only_for_a_device_that_never_answers(store, disk, miss_ra
 @pytest.mark.parametrize("miss_rate", [0.5, 1.0])
 def test_removing_fields_waits_only_for_a_device_that_never_answers(store, disk, miss_rate):
     for field in fill(store, b"k", 400)[::20]:
-        access.field_expire_at(store, b"k", field, START_MS + 1000)
+        native.field_expire_at(store, b"k", field, START_MS + 1000)
     disk.turn_cold(store, miss_rate)
     scan = ReapScan()
     assert sum(store.reap_expired(100, scan=scan) for _ in range(200)) == 20

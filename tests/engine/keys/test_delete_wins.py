@@ -9,6 +9,7 @@ from everwrite.bindings import contents, discarded
 from everwrite.errors import WrongTypeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
+from tests.support import native
 from tests.support.kinds import SAMPLES
 from tests.support.mirror import Mirror
 from tests.support.sampling import seeds
@@ -63,7 +64,7 @@ def converge(stores, send=stream_changes):
 def test_only_updates_that_have_seen_the_delete_survive(three, kind, send):
     east, west, south = three
     for store in three:
-        discarded.keep_notes(store)
+        native.keep_notes(store)
     WRITERS[kind](east, KEY, 1)
     converge(three)
     WRITERS[kind](south, KEY, 2)
@@ -174,7 +175,7 @@ def test_replicas_agree_on_a_write_from_before_the_policy(three, learns):
 
 def test_the_journal_has_only_concurrent_writes(three):
     east, west, _ = three
-    discarded.keep_notes(west)
+    native.keep_notes(west)
     east.map(KEY)[b"user"] = east[b"login:2"] = east[b"login:3"] = b"17"
     converge(three)
     for key in (KEY, b"login:2", b"login:3"):

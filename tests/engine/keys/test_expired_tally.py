@@ -9,6 +9,7 @@ from everwrite.bindings import access
 from everwrite.bindings.expired_keys import count_expired, may_expire_within
 from everwrite.errors import WrongTypeError
 from tests.fuzz.harness import Runner
+from tests.support import native
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, join_state, open_store
 
@@ -30,7 +31,7 @@ def test_dbsize_counts_the_keys_that_are_listed(seed):
                     with suppress(WrongTypeError):
                         store.set(key).add(b"%d" % random.randrange(3))
                 case 3:
-                    access.expire_at(store, key, now + random.randint(1, 3))
+                    native.expire_at(store, key, now + random.randint(1, 3))
                 case 4:
                     access.delete(store, key)
                 case 5:
@@ -66,7 +67,7 @@ def test_waiting_keys_are_measured_once():
         for number in range(100):
             store.put(b"%d" % number, bytes(1000), ttl=1)
             store.map(b"hash")[b"%d" % number] = bytes(1000)
-        access.expire_at(store, b"hash", START_MS + 1000)
+        native.expire_at(store, b"hash", START_MS + 1000)
         store.set_time(START_MS + 1000)
         assert count_expired(store, 60)[2]
         counts, size, more = count_expired(store, 60)

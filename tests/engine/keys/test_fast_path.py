@@ -17,6 +17,7 @@ from everwrite.bindings import access
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.fs.memory_files import MemoryFiles
+from tests.support import native
 from tests.support.sampling import examples
 
 NOW = 1_800_000_000_000
@@ -61,14 +62,14 @@ def take(db, other, quick, name, arguments):
             if quick:
                 db[key] = value
             elif db.kind(key) != "none" and db.ttl(key) is not None:
-                access.put(db, key, value)  # the general way by itself: the key has a deadline
+                native.put(db, key, value)  # the general way by itself: the key has a deadline
             else:
-                access.put(db, key, value, keep_ttl=True)
+                native.put(db, key, value, keep_ttl=True)
         case "delete":
             if quick:
                 db.delete(arguments[0])
             else:
-                access.expire_at(db, arguments[0], 1)
+                native.expire_at(db, arguments[0], 1)
         case "increment":
             with contextlib.suppress(everwrite.NotAnIntegerError, everwrite.WrongTypeError):
                 db.counter(arguments[0]).increment()
@@ -84,7 +85,7 @@ def take(db, other, quick, name, arguments):
             key, value = arguments
             for batch in db.changes(other.applied):
                 other.apply(batch)
-            access.put(other, key, value, keep_ttl=True)
+            native.put(other, key, value, keep_ttl=True)
             for batch in other.changes(db.applied):
                 db.apply(batch)
         case "group":

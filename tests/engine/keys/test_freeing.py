@@ -11,11 +11,12 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database
-from everwrite.bindings import access, stream_access
+from everwrite.bindings import stream_access
 from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.errors import NotAnIntegerError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
+from tests.support import native
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, join_state, open_store, send_changes
 
@@ -32,7 +33,7 @@ class Kind(NamedTuple):
 def count_fields(db: Database, names: list[bytes]) -> None:
     db.map(b"k").set(dict.fromkeys(names, b"1"))
     for name in names[::10]:
-        access.increment_float(db, b"k", name, b"0.5")
+        native.increment_float(db, b"k", name, b"0.5")
 
 
 def count_scores(db: Database, names: list[bytes]) -> None:
@@ -43,12 +44,12 @@ def count_scores(db: Database, names: list[bytes]) -> None:
 def add_expiring(db: Database, names: list[bytes]) -> None:
     db.map(b"k").set(dict.fromkeys(names, b"1"))
     for name in names:
-        access.field_expire_at(db, b"k", name, 5 * 10**12)
+        native.field_expire_at(db, b"k", name, 5 * 10**12)
 
 
 def add_entries(db: Database, names: list[bytes]) -> None:
     for name in names:
-        stream_access.add(db, b"k", [b"field", name])
+        native.stream_add(db, b"k", [b"field", name])
 
 
 def read_entries(db: Database) -> list[bytes]:

@@ -15,6 +15,7 @@ from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import Discarded, take_notes
 from everwrite.errors import ProtocolError
 from tests.engine.bindings.test_siblings import exchange, stores
+from tests.support import native
 from tests.support.sampling import examples
 from tests.support.stores import open_store
 
@@ -41,7 +42,7 @@ WRITERS: dict[str, Callable[[Database], object]] = {
     "map": write_map,
     "sorted set": write_sorted_set,
     "sequence": lambda store: store.sequence(KEY).extend([b"1", b"2", b"2"]),
-    "stream": lambda store: [stream_access.add(store, KEY, [b"field", value]) for value in (b"1", b"2")],
+    "stream": lambda store: [native.stream_add(store, KEY, [b"field", value]) for value in (b"1", b"2")],
     "flag": lambda store: store.flag(KEY).enable(),
     "max": lambda store: store.max(KEY).update(7),
     "min": lambda store: store.min(KEY).update(7),
@@ -61,7 +62,7 @@ def shown(store: Database, kind: str) -> Any:
     if kind == "sequence":
         return list(store.sequence(KEY))
     if kind == "stream":
-        return stream_access.summary(store, KEY), stream_access.entries(store, KEY)
+        return native.stream_summary(store, KEY), stream_access.entries(store, KEY)
     return store.why(KEY)["value"]
 
 

@@ -12,9 +12,9 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database
-from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.keys.ttl.expiry import ReapScan
+from tests.support.native import FaultyFiles
 
 START_MS = 1_800_000_000_000
 

@@ -5,10 +5,11 @@ import struct
 import pytest
 
 from everwrite.crdt.batch import CHANGES, encode_batch
-from everwrite.crdt.positions import between, is_position, renumbering
+from everwrite.crdt.positions import renumbering
 from everwrite.reconcile import sync
 from tests.reference.positions import RIGHT, Segment, encode
 from tests.support import eventually
+from tests.support.native import between, is_position
 from tests.support.stores import exchange, join_state, open_store, send_changes
 
 KEY = b"k"

@@ -11,7 +11,7 @@ import pytest
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from tests.support import eventually
+from tests.support import eventually, native
 
 
 @pytest.fixture
@@ -188,7 +188,7 @@ def test_expiry_is_the_same_everywhere(tmp_path):
     a, b = stores
     a.put(b"k", b"v", ttl=10)
     a.counter(b"n").increment(3)
-    everwrite.api.database.access.expire_at(a, b"n", now + 10_000)
+    native.expire_at(a, b"n", now + 10_000)
     sync(a, b)
     b.counter(b"n").increment(4)
     for db in stores:

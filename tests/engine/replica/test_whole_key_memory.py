@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 import everwrite
-from everwrite.bindings import stream_access
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.server.commands.handlers.internal.loading import commands_for
 from everwrite.util.resources import private_memory, release_free_memory
+from tests.support import native
 from tests.support.mappings import require_mapped_files
 from tests.support.sampling import sized
 from tests.support.stores import stream_changes
@@ -140,7 +140,7 @@ def test_the_repair_of_an_expiry(pair, is_extended):
 
 LARGE_COUNT = 20_000
 ELEMENTS = {
-    "stream": lambda db, values: [stream_access.add(db, KEY, [b"body", each]) for each in values],
+    "stream": lambda db, values: [native.stream_add(db, KEY, [b"body", each]) for each in values],
     "map": lambda db, values: db.map(KEY).set({each[:8]: each for each in values}),
     "set": lambda db, values: db.set(KEY).add(*values),
     "sorted set": lambda db, values: [db.sorted_set(KEY).add(each, 1.0) for each in values],

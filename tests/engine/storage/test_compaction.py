@@ -11,8 +11,8 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage import manifest, picker
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
-from everwrite.storage.lsm_cursor import LsmCursor
 from tests.support.compiled import patch_compiled
+from tests.support.native import LsmCursor
 from tests.support.sampling import seeds
 
 LIMIT = 32 << 10

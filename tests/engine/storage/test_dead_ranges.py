@@ -8,7 +8,7 @@ import pytest
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
-from everwrite.storage.lsm_cursor import LsmCursor
+from tests.support.native import LsmCursor
 from tests.support.sampling import seeds
 
 PREFIXES = (b"a", b"a\x01", b"a\xff", b"b", b"\xff")

@@ -4,10 +4,9 @@ from random import Random
 
 import pytest
 
-from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
-from everwrite.storage.lsm_cursor import LsmCursor
+from tests.support.native import FaultyFiles, LsmCursor
 from tests.support.sampling import seeds
 
 

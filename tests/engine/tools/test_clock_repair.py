@@ -20,6 +20,7 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.tools.clock_repair import repair_clock, repair_stores
 from tests.reference.workload import make_request
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support import native
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, open_store, send_changes
 
@@ -276,11 +277,11 @@ def test_repair_of_a_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 
 def test_field_ttls_from_the_wrong_clock_restart() -> None:
     store = open_store(1, now_ms=NOW_MS + HOURS_MS)
-    access.increment_float(store, b"map", b"field", b"1.5")
-    access.field_expire_at(store, b"map", b"field", NOW_MS + HOURS_MS + 60_000)
+    native.increment_float(store, b"map", b"field", b"1.5")
+    native.field_expire_at(store, b"map", b"field", NOW_MS + HOURS_MS + 60_000)
     (store,) = repaired(store)
     assert store.map(b"map")[b"field"] == b"1.5"
-    assert access.field_deadline(store, b"map", b"field") == pytest.approx(NOW_MS + 60_000, abs=2000, rel=0)
+    assert native.field_deadline(store, b"map", b"field") == pytest.approx(NOW_MS + 60_000, abs=2000, rel=0)
     assert store.verify().ok
 
 

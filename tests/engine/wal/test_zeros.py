@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from everwrite.fs.files import PosixFiles
-from everwrite.fs.watched_files import WatchedFiles
 from everwrite.wal.reader import WalReader
 from tests.engine.wal.test_wal import opened, rest
+from tests.support.native import WatchedFiles
 
 
 @pytest.mark.parametrize("space", [True, False])

@@ -11,6 +11,7 @@ from everwrite.server.search.indexing import vectors
 from everwrite.server.search.indexing.checkpoints import Checkpoints
 from everwrite.server.search.serving import checkpointer
 from tests.server.search.test_indexing import fill
+from tests.support import native
 from tests.support.search import Searcher, keys_in, save_checkpoint
 
 HNSW = "SCHEMA v VECTOR HNSW 8 TYPE FLOAT32 DIM 8 DISTANCE_METRIC L2 EF_CONSTRUCTION 40"
@@ -31,9 +32,9 @@ def test_a_restart_reads_only_the_documents_that_have_changed(searcher, files):
     searcher.create("SCHEMA g TAG SORTABLE n NUMERIC")
     fill(searcher, 300)
     now = searcher.store.wall_ms()
-    access.expire_at(searcher.store, b"k0003", now + 10)
-    access.expire_at(searcher.store, b"k0004", now + 30)
-    access.field_expire_at(searcher.store, b"k0005", b"g", now + 10)
+    native.expire_at(searcher.store, b"k0003", now + 10)
+    native.expire_at(searcher.store, b"k0004", now + 30)
+    native.field_expire_at(searcher.store, b"k0005", b"g", now + 10)
     searcher.keys()
 
     def write_meanwhile():

@@ -10,6 +10,7 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CorruptionError
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing import index, indexer, indexes, source
+from tests.support import native
 from tests.support.documents import write_text
 from tests.support.search import Searcher, finish
 
@@ -47,7 +48,7 @@ def test_a_scan_closes_a_gap_in_the_changes(searcher, monkeypatch, gap):
     if gap == "queue":
         monkeypatch.setattr(indexer, "QUEUE_BYTES_MAX", 1)
     for _ in range(1200 if gap == "stream" else 0):
-        access.put(searcher.store, b"x" * 60_000, b"")
+        native.put(searcher.store, b"x" * 60_000, b"")
     searcher.indexes.read_changes()
     assert searcher.indexes.find(0, b"i").indexer.is_scanning
     assert (searcher.keys(), searcher.keys("@g:{new}")) == (["k0001", "k0002"], ["k0001"])
@@ -58,7 +59,7 @@ def test_fields_expire_one_after_the_other(searcher):
     searcher.hset("k", a=1, b=1, c=1)
     now = searcher.store.wall_ms()
     for field, after_ms in ((b"a", 10), (b"b", 20), (b"c", 2000)):
-        access.field_expire_at(searcher.store, b"k", field, now + after_ms)
+        native.field_expire_at(searcher.store, b"k", field, now + after_ms)
     for after_ms, counts in ((9, [1, 1, 1]), (10, [0, 1, 1]), (20, [0, 0, 1]), (2000, [0, 0, 0])):
         searcher.store.set_time(now + after_ms)
         assert [len(searcher.keys(each)) for each in ("@a:{1}", "@b:{1}", "*")] == counts
@@ -68,7 +69,7 @@ def test_a_mass_expiry_is_in_the_next_count(searcher):
     searcher.create("SCHEMA n NUMERIC")
     fill(searcher, 2500)
     for number in range(1, 2500):
-        access.expire_at(searcher.store, b"k%04d" % number, searcher.store.wall_ms() + 1 + number % 7)
+        native.expire_at(searcher.store, b"k%04d" % number, searcher.store.wall_ms() + 1 + number % 7)
     assert len(searcher.keys()) == 2500
     searcher.store.set_time(searcher.store.wall_ms() + 7)
     assert searcher.run("FT.SEARCH", "i", "*", "LIMIT", 0, 0)["total_results"] == 1

@@ -11,6 +11,7 @@ import pytest
 
 from everwrite.bindings import access
 from everwrite.server.search.indexing.checkpoints import Checkpoints
+from tests.support import native
 from tests.support.documents import write_text
 from tests.support.sampling import seeds, sized
 from tests.support.search import Searcher, keys_in, save_checkpoint
@@ -171,7 +172,7 @@ def test_queries_agree_with_the_model(searcher, seed, tmp_path):
                     write(writer, b"e:outside", document(random), on_json)
                 else:
                     expiries[key] = now + random.randint(1, 30)
-                    access.expire_at(writer, key.encode(), expiries[key])
+                    native.expire_at(writer, key.encode(), expiries[key])
                 exchange(store, remote)
             now += 10
             store.set_time(now)

@@ -32,6 +32,7 @@ from tests.reference.vocabulary import (
     score_of,
 )
 from tests.simulation.checkers.shadow import Shadow
+from tests.support import native
 
 REFUSALS = {
     WrongTypeError: Refusal.WRONG_TYPE,
@@ -106,16 +107,16 @@ class EngineStore:
                 return access.get(database, key)
             case Verb.SET:
                 value = request.values[0]
-                assert access.put(database, key, value, request.deadline_ms, keep_ttl=request.keep_deadline)
+                assert native.put(database, key, value, request.deadline_ms, keep_ttl=request.keep_deadline)
                 return None
             case Verb.DELETE:
                 return int(access.delete(database, key))
             case Verb.INCREMENT:
                 return access.increment(database, key, request.amount)
             case Verb.EXPIRE:
-                return int(access.expire_at(database, key, request.deadline_ms))
+                return int(native.expire_at(database, key, request.deadline_ms))
             case Verb.PERSIST:
-                return int(access.expire_at(database, key, 0))
+                return int(native.expire_at(database, key, 0))
             case Verb.ADD:
                 return access.set_add(database, key, request.names)
             case Verb.REMOVE:

@@ -16,6 +16,7 @@ from tests.simulation.checkers.digests import check_digests
 from tests.simulation.harness.node import Node
 from tests.simulation.harness.scenario import Plan, Scenario
 from tests.simulation.scenarios.regions import RegionsScenario
+from tests.support import native
 from tests.support.replication import unsharded_setup
 
 if TYPE_CHECKING:
@@ -103,16 +104,16 @@ class ExpiryScenario(RegionsScenario):
         if self.random.random() < 0.1:
             access.delete(database, key)
         elif access.increment(database, key, 1) == 1:
-            access.expire_at(database, key, database.wall_ms() + TTL_MS)
+            native.expire_at(database, key, database.wall_ms() + TTL_MS)
             self.world.count("windows")
 
     def keep(self, node: Node, database: Database, key: bytes) -> None:
         if key not in self.created:
             self.created.add(key)
             access.set_add(database, key, [b"first"])
-            access.expire_at(database, key, database.wall_ms() + TTL_MS)
+            native.expire_at(database, key, database.wall_ms() + TTL_MS)
         elif key not in self.extended and database.kind(key) == "set" and database.ttl(key) is not None:
-            access.expire_at(database, key, database.wall_ms() + EXTENDED_MS)
+            native.expire_at(database, key, database.wall_ms() + EXTENDED_MS)
             self.extended[key] = node
             self.world.count("extensions")
             if self.random.random() < 0.3:

@@ -7,9 +7,9 @@ import pytest
 import everwrite
 from everwrite.errors import LogCutError
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
 from everwrite.replica.log import log_retention
 from everwrite.replica.space.shredding import Shredder
+from tests.support.native import WatchedFiles
 from tests.support.stores import open_store, send_changes
 
 KEPT_ANYWAY = 20_000

@@ -17,12 +17,13 @@ from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, ReadOnlyError, WrongTypeError
 from everwrite.fs.files import PosixFiles
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
 from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import join_in_steps
+from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.kinds import SAMPLES
+from tests.support.native import WatchedFiles
 from tests.support.sampling import seeds
 from tests.support.small_parts import use_small_parts
 from tests.support.stores import open_store, replayed, send_changes
@@ -89,13 +90,13 @@ def change(db, kind, rng):
         elif action < 0.03:
             db[KEY] = b"plain"
         elif action < 0.08:
-            access.expire_at(db, KEY, NOW_MS + rng.randrange(10**6, 10**7))
+            native.expire_at(db, KEY, NOW_MS + rng.randrange(10**6, 10**7))
         elif action < 0.4 and db.kind(KEY) == kind == "set":
             db.set(KEY).discard(rng.choice(sorted(db.set(KEY))))
         elif action < 0.4 and db.kind(KEY) == kind == "map":
             field = rng.choice(sorted(db.map(KEY)))
             if action < 0.2:
-                access.field_expire_at(db, KEY, field, NOW_MS + rng.randrange(10**6, 10**7))
+                native.field_expire_at(db, KEY, field, NOW_MS + rng.randrange(10**6, 10**7))
             else:
                 del db.map(KEY)[field]
         elif action < 0.4 and db.kind(KEY) == kind == "sequence":

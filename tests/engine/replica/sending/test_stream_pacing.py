@@ -12,9 +12,9 @@ import pytest
 import zstandard
 
 from everwrite import Database
-from everwrite.bindings import access
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.errors import LogCutError
+from tests.support import native
 
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 70_000, 128 << 10, (128 << 10) + 1])
@@ -172,7 +172,7 @@ def test_only_an_eager_stream_hands_out_what_is_not_durable(tmp_path: Path) -> N
 
 def test_reaping_can_leave_the_fsync_to_the_next_commit(tmp_path: Path) -> None:
     with Database(tmp_path, "always", now_ms=1_700_000_000_000, background=False) as store:
-        access.put(store, b"key", b"value", 1_700_000_000_001)
+        native.put(store, b"key", b"value", 1_700_000_000_001)
         store.set_time(1_700_000_001_000)
         syncs = store.statistics()["syncs"]
         assert store.reap_expired(commit=False) == 1

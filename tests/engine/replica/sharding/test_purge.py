@@ -17,6 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.checkpoint import flushed_horizon
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
+from tests.support import native
 
 START_MS = 1_700_000_000_000
 ALL = set(range(1 << BITS))
@@ -83,7 +84,7 @@ def test_a_purge_takes_out_all_of_its_partitions_and_nothing_else(keys_max: int)
         assert db.verify().ok
         assert dict(shown) == before
         shown.close()
-        keys, sizes = db.partition_sizes(BITS)
+        keys, sizes = native.partition_sizes(db, BITS)
         assert [p for p in range(16) if keys[p] == 0] == [p for p in range(16) if sizes[p] == 0] == [2, 7]
         assert sum(keys) == len(kept)
         assert db.unfilled_partitions(BITS) == bitmap_of({2, 7})
@@ -185,11 +186,11 @@ def test_compaction_leaves_the_contexts_of_unfilled_partitions_alone(tmp_path: P
             del db[key]
         db.raise_horizon(db.applied)
         db.compact_all()
-        keys, _ = db.partition_sizes(BITS)
+        keys, _ = native.partition_sizes(db, BITS)
         assert (keys[1], keys[2]) == (1, 0)
         db.mark_filled(bitmap_of({1}), BITS)
         db.compact_all()
-        assert db.partition_sizes(BITS)[0] == [0] * 16
+        assert native.partition_sizes(db, BITS)[0] == [0] * 16
 
 
 def check_counts_anew(one: Database, other: Database, keys: list[bytes]) -> None:
@@ -237,7 +238,7 @@ def test_totals_that_were_collected_before_a_partition_became_unfilled_begin_ane
             other.collect([one.store_id])
         # `one` keeps the old totals and their floors.
         other.compact()
-        assert other.partition_sizes(BITS)[0][4] == 0
+        assert native.partition_sizes(other, BITS)[0][4] == 0
         other.mark_unfilled(bitmap_of({4}), BITS)
         check_counts_anew(other, one, keys)
 
@@ -407,15 +408,15 @@ def test_a_partition_that_becomes_unfilled_while_tables_are_merged_keeps_its_con
             monkeypatch.undo()
             db.mark_unfilled(bitmap_of({1}), BITS)
 
-        before = db.partition_sizes(BITS)[0]
+        before = native.partition_sizes(db, BITS)[0]
         monkeypatch.setattr("everwrite.storage.compactor.Compactor._resume", interrupt)
         db.compact()
-        assert db.partition_sizes(BITS)[0] == before
+        assert native.partition_sizes(db, BITS)[0] == before
         db.compact()
-        assert db.partition_sizes(BITS)[0] == [0, before[1], *[0] * 14]
+        assert native.partition_sizes(db, BITS)[0] == [0, before[1], *[0] * 14]
         db.mark_filled(bitmap_of({1}), BITS)
         db.compact()
-        assert db.partition_sizes(BITS)[0] == [0] * 16
+        assert native.partition_sizes(db, BITS)[0] == [0] * 16
 
 
 def test_nothing_is_collected_that_a_restart_would_miss_while_a_partition_is_unfilled_once_more(tmp_path: Path) -> None:

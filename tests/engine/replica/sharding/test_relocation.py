@@ -16,9 +16,10 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair.digest_rebuild import rebuild
-from everwrite.replica.repair.leaf_scan import scan_leaves
+from everwrite.replica.repair.leaf_scan import finished, scan_portions
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.tools.doctor import salvage
+from tests.support import native
 from tests.support.stores import open_store
 
 BITS = 4
@@ -149,7 +150,7 @@ def test_streams_resyncs_and_sizes_select_by_the_rule() -> None:
     for batch in db.resync_batches({}, None, HALF, BITS):
         resynced.apply(batch)
     assert keys(streamed) == keys(resynced) == keys(relayed) == in_half(TAGS, keys(db)) != in_half(WHOLE_KEY, keys(db))
-    assert not any(streamed.partition_sizes(BITS)[0][8:])
+    assert not any(native.partition_sizes(streamed, BITS)[0][8:])
 
 
 def test_a_resync_settles_only_the_keys_in_its_partitions() -> None:
@@ -175,7 +176,7 @@ def test_collection_spares_the_unfilled_partitions_of_the_rule() -> None:
     db.raise_horizon(db.applied)
     db.mark_unfilled(HALF, BITS)
     db.compact()
-    assert set(scan_leaves(db, range(1 << 14))[1]) == in_half(TAGS, names)
+    assert set(finished(scan_portions(db, range(1 << 14)))[1]) == in_half(TAGS, names)
 
 
 def test_a_purge_finds_displaced_keys_and_tombstones_in_bounded_steps() -> None:
@@ -184,10 +185,10 @@ def test_a_purge_finds_displaced_keys_and_tombstones_in_bounded_steps() -> None:
         db[b"{%d}%d" % (n % 50, n)] = b"value"
     db.compact()
     fill(db)
-    everything = set(scan_leaves(db, range(1 << 14), by_hash=True)[1])
+    everything = set(finished(scan_portions(db, range(1 << 14), by_hash=True))[1])
     assert len(everything) == 3200
     steps = sum(1 for _ in iter(lambda: db.purge(HALF, BITS, 100), 0))
-    assert set(scan_leaves(db, range(1 << 14))[1]) == everything - in_half(TAGS, everything)
+    assert set(finished(scan_portions(db, range(1 << 14)))[1]) == everything - in_half(TAGS, everything)
     assert steps < 30
     assert db.digest_leaves() == rebuild(db)
 
@@ -204,7 +205,7 @@ def test_a_purge_starts_over_in_a_partition_that_came_back_meanwhile() -> None:
     del db[b"{tag} sorts first"]
     while db.purge(partition, BITS):
         pass
-    assert scan_leaves(db, range(1 << 14))[1] == []
+    assert finished(scan_portions(db, range(1 << 14)))[1] == []
 
 
 @pytest.mark.parametrize("thorough", [False, True])

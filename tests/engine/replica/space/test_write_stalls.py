@@ -10,8 +10,8 @@ import pytest
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
 from tests.support import eventually
+from tests.support.native import WatchedFiles
 
 VALUE = b"x" * 1000
 

@@ -7,11 +7,10 @@ import pytest
 
 import everwrite
 from everwrite.api.expiry import repair_all
-from everwrite.bindings import access
 from everwrite.crdt.stability import encode_report
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
 from everwrite.reconcile import Initiator, Responder
-from tests.support import eventually
+from tests.support import eventually, native
 from tests.support.stores import exchange, open_store, stream_changes
 
 KEY = b"k"
@@ -465,7 +464,7 @@ def survivor_and_deleter():
     survivor.sequence(KEY).append(b"shared")
     exchange(survivor, deleter)
     survivor.sequence(KEY).append(b"survives")
-    access.expire_at(survivor, KEY, NOW_MS + 500_000)
+    native.expire_at(survivor, KEY, NOW_MS + 500_000)
     survivor.set_time(NOW_MS + 100)
     return survivor, deleter
 
@@ -490,9 +489,9 @@ def test_a_restored_ttl_follows_the_newest_change_whatever_their_order():
         del deleter[KEY]
         stream_changes(deleter, survivor)
         deleter.sequence(KEY).append(b"new")
-        access.expire_at(deleter, KEY, NOW_MS + 10_000)
+        native.expire_at(deleter, KEY, NOW_MS + 10_000)
         third.sequence(KEY).append(b"other")
-        access.expire_at(third, KEY, NOW_MS + 900_000)
+        native.expire_at(third, KEY, NOW_MS + 900_000)
         stream_changes(third, survivor)
         stream_changes(deleter, survivor)
         survivor.set_time(NOW_MS + 600_000)

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 import everwrite
-from everwrite.bindings import access
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
 from everwrite.storage import manifest
+from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.small_parts import use_small_parts
 from tests.support.stores import (
@@ -124,11 +124,11 @@ def test_expired_increments_of_any_number_of_fields_are_removed(deliver, count):
     names = [b"%d" % number for number in range(count)]
     for name in (*names, b"extended"):
         a.map(KEY).increment(name, 1)
-        access.field_expire_at(a, KEY, name, NOW_MS + 10_000)
+        native.field_expire_at(a, KEY, name, NOW_MS + 10_000)
     exchange(a, b)
     for name in (*names, b"extended"):
         a.map(KEY).increment(name, 10)
-    access.field_expire_at(b, KEY, b"extended", NOW_MS + 1_000_000)
+    native.field_expire_at(b, KEY, b"extended", NOW_MS + 1_000_000)
     at(20, a, b)
     for name in names:
         b.map(KEY).increment(name, 100)
@@ -144,7 +144,7 @@ def counting_fields(count):
     for name in names:
         a.map(KEY).increment(name, 10)
         b.map(KEY).increment(name, 1)
-        access.field_expire_at(b, KEY, name, NOW_MS + 10_000)
+        native.field_expire_at(b, KEY, name, NOW_MS + 10_000)
     at(20, a, b)
     return a, b, names
 
@@ -196,7 +196,7 @@ def test_an_extension_restores_the_other_replicas_field_ttls_in_a_large_hash(del
     collect_garbage(a, b)
     a.persist(KEY)
     b.map(KEY).update({b"lasting": b"1", b"fleeting": b"1"})
-    access.field_expire_at(b, KEY, b"fleeting", NOW_MS + 100_000)
+    native.field_expire_at(b, KEY, b"fleeting", NOW_MS + 100_000)
     at(20, a, b)
     b.map(KEY)[b"new"] = b"1"
     deliver(b, a)
@@ -212,7 +212,7 @@ def test_an_increment_of_an_overwritten_field_outlives_many_ends_of_others(deliv
     ended = [b"%d" % number for number in range(20)]
     for name in (*ended, b"overwritten"):
         a.map(KEY).increment(name, 1)
-        access.field_expire_at(a, KEY, name, NOW_MS + 10_000)
+        native.field_expire_at(a, KEY, name, NOW_MS + 10_000)
     exchange(a, b)
     a.map(KEY).increment(b"overwritten", 10)
     b.map(KEY)[b"overwritten"] = b"100"

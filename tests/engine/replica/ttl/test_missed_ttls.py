@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from everwrite.bindings import access
+from tests.support import native
 from tests.support.sampling import seed_range, sized
 from tests.support.stores import collect_garbage, exchange, join_state, open_store, send_changes, stream_changes
 
@@ -43,7 +44,7 @@ def limit(db, key, update):
     creates = db.kind(key) == "none"
     update(db, key)
     if creates:
-        access.expire_at(db, key, db.wall_ms() + WINDOW_MS)
+        native.expire_at(db, key, db.wall_ms() + WINDOW_MS)
 
 
 def deleted_without_its_ttl(replicas):

@@ -9,6 +9,7 @@ from everwrite.bindings import contents, siblings
 from everwrite.errors import TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.types.bloom.test_bloom import KEY, expected_rate, false_positive_rate, items, runs_of
+from tests.support import native
 from tests.support.sampling import seeds
 from tests.support.stores import (
     assert_join_laws,
@@ -236,7 +237,7 @@ def test_an_add_survives_a_concurrent_delete_with_a_rate_as_strict():
         assert (b"new" in db.bloom(KEY), db.bloom(KEY).count()) == (True, 1)
         assert db.bloom(KEY).info().error_rate <= 1e-6
         assert db.bloom(KEY).info().capacity >= 500_000
-    contents.copy_key(one, KEY, b"copy")
+    native.copy_key(one, KEY, b"copy")
     assert one.bloom(b"copy").add(b"new", b"newer") == [False, True]
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.bindings import access
+from tests.support import native
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, join_state, open_store
 
@@ -40,7 +41,7 @@ def update(db: Database, rng: random.Random) -> None:
             db.map(key).increment(name)
         elif action == "delete":
             db.map(key).pop(name, None)
-        access.field_expire_at(db, key, name, lifetime_ms and db.now_ms() + lifetime_ms)
+        native.field_expire_at(db, key, name, lifetime_ms and db.now_ms() + lifetime_ms)
 
 
 def fail_a_batch(db: Database, rng: random.Random) -> None:

@@ -6,8 +6,9 @@ import pytest
 
 import everwrite
 from everwrite.bindings import access
-from everwrite.bindings.contents import copy_key
 from everwrite.tools.doctor import salvage
+from tests.support import native
+from tests.support.native import copy_key
 from tests.support.sampling import seeds
 from tests.support.stores import assert_join_laws, exchange, join_state, open_store, send_changes
 
@@ -16,7 +17,7 @@ NOW_MS = 1_800_000_000_000
 
 
 def expire(db, field, second):
-    assert access.field_expire_at(db, KEY, field, second and NOW_MS + second * 1000)
+    assert native.field_expire_at(db, KEY, field, second and NOW_MS + second * 1000)
 
 
 def shown(db):
@@ -27,7 +28,7 @@ def shown(db):
     assert all(view.get(name) == fields.get(name) for name in (b"a", b"b", b"n"))
     assert db.kind(KEY) == ("map" if fields else "none")
     assert access.keys(db) == ([(KEY, "map")] if fields else [])
-    deadlines = {name: access.field_deadline(db, KEY, name) for name in fields}
+    deadlines = {name: native.field_deadline(db, KEY, name) for name in fields}
     return {name: (fields[name], (ms - NOW_MS) // 1000 if ms else None) for name, ms in deadlines.items()}
 
 
@@ -197,7 +198,7 @@ def test_expired_fields_leave_nothing_behind(pair):
 def test_ttls_and_fractions_survive_restart_backup_and_salvage(tmp_path):
     far = 10**9
     with everwrite.open(tmp_path / "store", "os") as db:
-        access.increment_float(db, KEY, b"n", b"1.25")
+        native.increment_float(db, KEY, b"n", b"1.25")
         expire(db, b"n", far)
         db.compact()
         db.map(KEY)[b"a"] = b"x"
@@ -221,7 +222,7 @@ def random_update(draw, db, now):
     elif action == "count":
         db.map(KEY).increment(field, 1)
     elif action in ("expire", "persist"):
-        access.field_expire_at(db, KEY, field, NOW_MS + second * 1000 if action == "expire" else 0)
+        native.field_expire_at(db, KEY, field, NOW_MS + second * 1000 if action == "expire" else 0)
     elif action == "remove":
         db.map(KEY).pop(field, None)
     elif draw.random() < 0.3:

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from everwrite.api.database import Database
 from everwrite.crdt.batch import decode_batch, encode_batch
-from everwrite.crdt.positions import between
 from everwrite.errors import InsufficientRightsError, ProtocolError, ReadOnlyError, WrongTypeError
 from tests.reference import positions as twin
+from tests.support.native import between
 from tests.support.sampling import examples
 from tests.support.stores import exchange, open_store
 

@@ -20,6 +20,7 @@ from tests.reference.model_store import USER
 from tests.reference.sketch import estimate, groups_of
 from tests.reference.state_format import read_full_state
 from tests.reference.vocabulary import Kind
+from tests.support import native
 from tests.support.stores import exchange, open_store
 
 INT64_MIN, INT64_MAX = -(1 << 63), (1 << 63) - 1
@@ -160,7 +161,7 @@ def test_of_two_types_written_concurrently_the_newer_shows(
 def test_a_deadline_ends_every_type(db: Database, kind: str) -> None:
     db.set_time(db.now_ms())
     WRITERS[kind](db, b"k")
-    access.expire_at(db, b"k", db.now_ms() + 1000)
+    native.expire_at(db, b"k", db.now_ms() + 1000)
     db.set_time(db.now_ms() + 1001)
     assert db.kind(b"k") == "none"
     WRITERS[kind](db, b"k")

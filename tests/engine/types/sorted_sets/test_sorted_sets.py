@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import everwrite
 from everwrite.api.database import Database
 from everwrite.errors import OverflowError, TooLargeError, WrongTypeError
+from tests.support import native
 from tests.support.sampling import examples
 from tests.support.stores import exchange, open_store
 
@@ -176,7 +176,7 @@ def test_expired_members_dont_come_back(db: Database) -> None:
     board = db.sorted_set(b"k")
     board.update({b"a": 1, b"b": 2})
     board.increment(b"a", 4)
-    everwrite.bindings.access.expire_at(db, b"k", 1_700_000_000_050)
+    native.expire_at(db, b"k", 1_700_000_000_050)
     db.set_time(1_700_000_000_100)
     assert list(board.items()) == []
     assert len(board) == 0

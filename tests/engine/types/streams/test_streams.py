@@ -13,9 +13,10 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database
-from everwrite.bindings import access, contents, stream_access
+from everwrite.bindings import access, stream_access
 from everwrite.bindings.stream_access import MIN_ID
 from tests.reference.stream_groups import Consumer, Group, Pending, Stream
+from tests.support import native
 from tests.support.sampling import seeds, sized
 from tests.support.stores import exchange, open_store
 
@@ -38,7 +39,7 @@ def entry_id(ms: int, seq: int = 0) -> bytes:
 
 
 def add(store: Database, value: bytes = b"v", ms: int | None = None) -> bytes | None:
-    return stream_access.add(store, KEY, [b"f", value], None if ms is None else entry_id(ms))
+    return native.stream_add(store, KEY, [b"f", value], None if ms is None else entry_id(ms))
 
 
 def values(store: Database) -> list[bytes]:
@@ -118,7 +119,7 @@ def act(store: Database, draw: random.Random) -> None:
         case 4:
             claim(store, draw.choice((b"a", b"b")))
         case 5:
-            stream_access.trim(store, KEY, draw.randrange(6))
+            native.stream_trim(store, KEY, draw.randrange(6))
         case 6:
             stream.delete([reference[:16] for reference, _ in stream.entries()][::3])
         case 7:
@@ -128,7 +129,7 @@ def act(store: Database, draw: random.Random) -> None:
         case 8:
             group_of(store).destroy()
         case 9:
-            stream_access.write(store, KEY, {}, last=stream.summary.last, added=stream.summary.length + 7)
+            native.stream_write(store, KEY, {}, last=stream.summary.last, added=stream.summary.length + 7)
         case _:
             if stream.exists:
                 del store[KEY]
@@ -186,9 +187,9 @@ def test_entries_added_stays_at_least_the_length_when_a_delete_meets_a_lowered_t
     a, b, c = regions
     for _ in range(10):
         add(a)
-    stream_access.trim(a, KEY, 1)
+    native.stream_trim(a, KEY, 1)
     exchange(*regions)
-    stream_access.write(b, KEY, {}, added=2)
+    native.stream_write(b, KEY, {}, added=2)
     del a[KEY]
     add(c)
     add(c)
@@ -303,7 +304,7 @@ def test_a_concurrent_entry_survives_a_delete_and_a_trim(regions: Regions) -> No
     deliver(us)
     exchange(*regions)
     del us[KEY]
-    stream_access.trim(ap, KEY, 0)
+    native.stream_trim(ap, KEY, 0)
     add(eu, b"new")
     exchange(*regions)
     assert (values(us), Stream(us, KEY).summary.length, Stream(us, KEY).groups()) == ([b"new"], 1, [])
@@ -332,7 +333,7 @@ def test_group_metadata_is_collected(regions: Regions) -> None:
     group = group_of(regions[0])
     group.set_consumer(b"c", Consumer(0, 0))
     group.save()
-    stream_access.trim(regions[0], KEY, 0)
+    native.stream_trim(regions[0], KEY, 0)
     exchange(*regions)
     assert [name[0] for name, _ in elements(regions[1])] == [0, 2, 3]
 
@@ -345,11 +346,11 @@ def test_writers_without_entries_are_retired(regions: Regions) -> None:
             join_into(us, visitor)
         assert deliver(us) == [b"%d" % number]
         acknowledge(us)
-        stream_access.trim(us, KEY, 2)
+        native.stream_trim(us, KEY, 2)
     summary = Stream(us, KEY).summary
     assert (summary.added, summary.length) == (40, 2)
     assert len(summary.writers) <= 16
-    assert len(msgpack.unpackb(stream_access.record(us, KEY, b"\2g")[0], strict_map_key=False)[4]) <= 16
+    assert len(msgpack.unpackb(native.stream_record(us, KEY, b"\2g")[0], strict_map_key=False)[4]) <= 16
 
 
 def test_a_copy_has_the_entries_groups_and_concurrent_records(regions: Regions) -> None:
@@ -360,11 +361,11 @@ def test_a_copy_has_the_entries_groups_and_concurrent_records(regions: Regions) 
     exchange(*regions)
     us = regions[0]
     before = elements(us)
-    assert contents.copy_key(us, KEY, b"copy")
+    assert native.copy_key(us, KEY, b"copy")
     del us[KEY]
-    assert contents.copy_key(us, b"copy", KEY)
+    assert native.copy_key(us, b"copy", KEY)
     assert elements(us) == before
-    assert not contents.copy_key(us, b"missing", b"target")
+    assert not native.copy_key(us, b"missing", b"target")
     assert us.verify().ok
 
 
@@ -389,7 +390,7 @@ def test_a_capped_stream_and_its_group_do_not_slow_down_with_churn(db: Database)
         before = db.stats()["dead_entries_visited"]
         for _ in range(cycles):
             add(db)
-            stream_access.trim(db, KEY, 10)
+            native.stream_trim(db, KEY, 10)
             assert len(deliver(db)) == acknowledge(db) == 1
         return int(db.stats()["dead_entries_visited"] - before)
 

@@ -6,8 +6,8 @@ from fractions import Fraction
 import pytest
 
 import everwrite
-from everwrite.bindings import access
 from everwrite.errors import NotAnIntegerError, ProtocolError
+from tests.support import native
 from tests.support.sampling import seeds
 from tests.support.stores import assert_join_laws, exchange, join_state, open_store, send_changes
 
@@ -23,7 +23,7 @@ class Number:
         self.field = field
 
     def add(self, amount):
-        return access.increment_float(self.db, KEY, self.field, str(amount).encode()).decode()
+        return native.increment_float(self.db, KEY, self.field, str(amount).encode()).decode()
 
     def count(self, amount):
         if self.field is None:

@@ -8,12 +8,12 @@ import pytest
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
 from tests.combination.clients import words_of
 from tests.combination.tables.commands import CASES
 from tests.faults.full_disk import Space
 from tests.server.commands.handlers.test_oversized import long_name
 from tests.server.requests.reactor.test_frontend import ask
+from tests.support.native import WatchedFiles
 from tests.support.serving import Serving, request
 
 LANE = SimpleNamespace(names="plain")

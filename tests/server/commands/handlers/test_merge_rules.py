@@ -11,6 +11,7 @@ from everwrite.bindings.cache_limit import key_cache_bytes
 from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.server.commands.rdb.values import Set
 from everwrite.server.commands.types.form_table import commands_of
+from tests.support import native
 from tests.support.differential import random_commands
 from tests.support.regions import regions
 from tests.support.sampling import seeds, sized
@@ -83,7 +84,7 @@ def test_regions_end_like_one_server_that_ran_their_commands_in_time_order(three
 @pytest.mark.slow
 def test_concurrent_folds_bound_the_bit_writes_and_lose_none(three, single):
     stores = [region.store for region in three]
-    discarded.keep_notes(stores[0])
+    native.keep_notes(stores[0])
     for region in (three[0], single):
         region.run(f"setbit k 9 1 / expireat k {FAR}")
     for step in range(3):

@@ -8,6 +8,7 @@ import pytest
 from everwrite.bindings import discarded, siblings
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
+from tests.support import native
 from tests.support.sampling import seeds, sized
 from tests.support.serving import Serving, request
 from tests.support.stores import collect_garbage, join_state, open_store, send_changes
@@ -43,7 +44,7 @@ class Replica:
         self.store.enable_lifetime_records()  # `pack_bytes=0` keeps the formats of an earlier release
         self.store.set_policies({b"final:": "delete-wins"})
         siblings.set_peers(self.store, other_regions=True)
-        discarded.keep_notes(self.store)
+        native.keep_notes(self.store)
 
     def close(self):
         self.stack.close()

@@ -4,6 +4,7 @@ import pytest
 
 from everwrite.bindings import discarded
 from everwrite.bindings.races import take_races, watch_races
+from tests.support import native
 from tests.support.regions import regions
 from tests.support.stores import exchange, replayed, stream_changes
 
@@ -14,7 +15,7 @@ REFILL = "redis.call('del', KEYS[1]); redis.call('rpush', KEYS[1], ARGV[1])"
 def both(tmp_path):
     with regions(tmp_path, 2, shared=True) as found:
         for region in found:
-            discarded.keep_notes(region.store)
+            native.keep_notes(region.store)
             watch_races(region.store)
         yield found
 

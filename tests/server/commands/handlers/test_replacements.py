@@ -5,7 +5,8 @@ from random import Random
 
 import pytest
 
-from everwrite.bindings import access, contents, discarded, register_access
+from everwrite.bindings import access, discarded, register_access
+from tests.support import native
 from tests.support.mirror import Mirror
 from tests.support.regions import regions
 from tests.support.sampling import seeds
@@ -56,7 +57,7 @@ COMMANDS = [
 def servers(tmp_path_factory):
     with regions(tmp_path_factory.mktemp("regions"), 3) as found:
         for region in found:
-            discarded.keep_notes(region.store)
+            native.keep_notes(region.store)
         yield found
 
 
@@ -101,8 +102,8 @@ def shown(store):
     elif kind == "bounded counter":
         content = store.bounded_counter(b"k").value
     else:
-        content = contents.held_content(store, b"k", kind)
-    ttls = [access.field_deadline(store, b"k", name) for name, _ in content] if kind == "map" else None
+        content = native.held_content(store, b"k", kind)
+    ttls = [native.field_deadline(store, b"k", name) for name, _ in content] if kind == "map" else None
     return kind, content, access.deadline(store, b"k"), ttls
 
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from everwrite.bindings import access
-from everwrite.bindings.discarded import LOST, OVERRIDE, Discarded, keep_notes, take_notes
+from everwrite.bindings.discarded import LOST, OVERRIDE, Discarded, take_notes
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import StorageError
 from everwrite.replica.repair.read_repair import write_after
@@ -20,6 +20,8 @@ from everwrite.server.replication.leadership.remote_losses import RemoteLosses
 from everwrite.server.services.conflicts.journal import Journal
 from everwrite.server.services.conflicts.lost_writes import LostWrites
 from tests.server.commands.handlers.internal.test_windowed import run_weakly
+from tests.support import native
+from tests.support.native import keep_notes
 from tests.support.stores import join_state, open_store, send_changes
 
 
@@ -133,7 +135,7 @@ def test_an_expiry_between_session_writes_is_no_override():
     us, eu, apac = (open_store(number, now_ms=now_ms) for number in (1, 2, 3))
     keep_notes(apac)
     us.map(b"k")[b"a"] = b"expires"
-    access.expire_at(us, b"k", now_ms + 10)
+    native.expire_at(us, b"k", now_ms + 10)
     send_changes(us, eu)
     for store in us, eu, apac:
         store.set_time(now_ms + 20)

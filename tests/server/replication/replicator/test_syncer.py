@@ -13,8 +13,8 @@ import pytest
 
 from everwrite import Database
 from everwrite.errors import ClosedError, StorageError
-from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.server.replication.replicator.syncer import Syncer
+from tests.support.native import FaultyFiles
 
 TIMEOUT = 20.0
 

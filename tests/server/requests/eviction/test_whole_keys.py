@@ -9,7 +9,7 @@ from everwrite.bindings.races import take_races, watch_races
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 from tests.server.requests.eviction.conftest import limit
-from tests.support import eventually
+from tests.support import eventually, native
 from tests.support.regions import regions
 from tests.support.stores import collect_garbage, exchange, join_state, replayed, send_changes
 
@@ -130,7 +130,7 @@ def test_a_key_whose_home_was_cleared_is_evicted_whole(three):
 
 def test_the_journal_has_the_writes_that_an_eviction_had_not_seen(three):
     east, west, _ = three
-    discarded.keep_notes(west.store)
+    native.keep_notes(west.store)
     east.run("hset cart a 1 / hset idle a 1 / set number 1 / set still 1")
     settle(*three)
     west.run("hset cart b 2 / set number 2")

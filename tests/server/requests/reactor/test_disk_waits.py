@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from everwrite.api.database import Database
-from everwrite.fs.faulty_files import FaultyFiles
 from tests.support import eventually
+from tests.support.native import FaultyFiles
 from tests.support.serving import Peer, Serving, request
 
 LARGE = random.Random(0).randbytes(300_000)

@@ -10,7 +10,6 @@ import trio
 
 from everwrite.api.database import Database
 from everwrite.bindings.access import keep_system_resident
-from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.server.commands.handlers.internal.loading import commands_for
 from everwrite.server.requests.reactor.loop import serve_frontend
@@ -18,6 +17,7 @@ from tests.combination.clients import SCRIPT, words_of
 from tests.combination.tables.commands import CASES
 from tests.support import eventually, eventually_async
 from tests.support.cold_disk import ColdDisk
+from tests.support.native import FaultyFiles
 from tests.support.sampling import seeds, sized
 from tests.support.serving import Serving, request
 

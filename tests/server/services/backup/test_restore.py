@@ -12,7 +12,7 @@ import redis
 
 import everwrite
 from everwrite import Client
-from everwrite.bindings import access, contents, ordered_access
+from everwrite.bindings import access, ordered_access
 from everwrite.errors import BackupError
 from everwrite.server.commands.handlers.internal import loading
 from everwrite.server.services.backup import key_writer, schedule
@@ -25,7 +25,7 @@ from everwrite.server.tools.cmdline.data.backup import _parse_time
 from everwrite.server.tools.cmdline.support.node_api import node_session
 from everwrite.types.table import TYPE_NAMES
 from tests.server.services.backup.conftest import moment, serving
-from tests.support import eventually
+from tests.support import eventually, native
 from tests.support.stores import open_store, send_changes
 
 FAR_MS = 4_000_000_000_000
@@ -78,10 +78,10 @@ def everything(server):
         if kind == "bounded counter":
             value = ordered_access.bounded_state(store, key)[:2]
         elif kind == "bloom":  # the order of a block's runs means nothing
-            value = sorted(contents.held_content(store, key, kind))
+            value = sorted(native.held_content(store, key, kind))
         else:
-            value = store[key] if kind == "string" else contents.held_content(store, key, kind)
-        expiries = [access.field_deadline(store, key, name) for name, _ in value] if kind == "map" else None
+            value = store[key] if kind == "string" else native.held_content(store, key, kind)
+        expiries = [native.field_deadline(store, key, name) for name, _ in value] if kind == "map" else None
         found[key] = kind, value, access.deadline(store, key), expiries
     return found
 

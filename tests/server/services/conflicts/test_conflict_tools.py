@@ -14,7 +14,7 @@ import trio
 
 import everwrite
 from everwrite import Database
-from everwrite.bindings.discarded import LOST, ROLLBACK, Discarded, keep_notes
+from everwrite.bindings.discarded import LOST, ROLLBACK, Discarded
 from everwrite.errors import ServerError, SiblingsError
 from everwrite.replica.store import clock_of
 from everwrite.server.common.settings.policies import Policies, Policy
@@ -26,6 +26,7 @@ from everwrite.server.tools.cmdline.resolver import _search
 from tests.server.services.web.routes.test_ring_routes import call
 from tests.support.doubles.fake_node import FakeNode
 from tests.support.doubles.node_calls import answer_with
+from tests.support.native import keep_notes
 from tests.support.stores import open_store
 
 NAMES = {1: ("us", "us-0"), 2: ("eu", "eu-0")}

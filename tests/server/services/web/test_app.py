@@ -22,7 +22,6 @@ from starlette.types import ASGIApp
 import everwrite
 from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.fs.watched_files import WatchedFiles
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.consistency import Level
@@ -37,6 +36,7 @@ from tests.faults.full_disk import Space
 from tests.support import ROOT, eventually
 from tests.support.doubles.fake_node import FakeNode
 from tests.support.http import headers_of, parse, serve_bytes
+from tests.support.native import WatchedFiles
 from tests.support.stores import exchange, open_store
 
 

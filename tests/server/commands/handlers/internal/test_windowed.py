@@ -5,8 +5,8 @@ from itertools import product
 
 import pytest
 
-from everwrite.bindings import access
 from everwrite.server.commands.handlers.internal.windowed import run_windowed
+from tests.support import native
 from tests.support.stores import exchange, join_state, open_store, send_changes
 
 END, NOW_MS = 1 << 63, 1_700_000_000_000
@@ -77,7 +77,7 @@ def test_an_increment_that_survives_a_removal_keeps_its_field_ttl(policy, way, r
         for store in (remover, writer):
             store.set_policies({b"": policy})
         run_weakly(remover, "HINCRBY k f 1")
-        assert access.field_expire_at(remover, b"k", b"f", NOW_MS + 5000)
+        assert native.field_expire_at(remover, b"k", b"f", NOW_MS + 5000)
         exchange(remover, writer)
         way(remover, removal)
         writer.set_time(NOW_MS + 100)

@@ -15,6 +15,7 @@ from everwrite.bindings import stream_access
 from everwrite.fs.files import PosixFiles
 from everwrite.storage.lsm import Lsm
 from tests.reference.stream_groups import Stream
+from tests.support import native
 from tests.support.differential import Both, Error, decode, random_commands
 from tests.support.sampling import seeds
 from tests.support.serving import Peer, Serving, served
@@ -207,7 +208,7 @@ def test_another_region_claims_what_was_not_acknowledged(regions: tuple[Serving,
     with regions[0].connect() as us, regions[1].connect() as eu:
         ask(us, "xgroup create s g $ mkstream")
         done, lost = ask(us, "xadd s 5-* job done"), ask(us, "xadd s 5-* job lost")
-        assert int(done[2:]) == int(lost[2:]) - 1_000_000 == stream_access.region_tag(stores[0])
+        assert int(done[2:]) == int(lost[2:]) - 1_000_000 == native.stream_region_tag(stores[0])
         ask(us, "xreadgroup group g worker streams s >")
         exchange(*stores)
         assert ask(us, f"xack s g {done.decode()}") == 1
@@ -240,10 +241,10 @@ def test_acknowledgements_are_collected_once_every_member_has_them(regions: tupl
             ask(us, text)
         ask(us, "xreadgroup group g c count 1 streams s >")
         assert ask(us, "xack s g 1-1") == 1
-        assert len(stream_access.records(store, b"s", b"\x05", b"", 9)) == 1
+        assert len(native.stream_records(store, b"s", b"\x05", b"", 9)) == 1
         store.raise_horizon(store.applied)
         ask(us, "xreadgroup group g c count 1 streams s >")
-        assert stream_access.records(store, b"s", b"\x05", b"", 9) == []
+        assert native.stream_records(store, b"s", b"\x05", b"", 9) == []
         assert ask(us, "xpending s g")[:3] == [1, b"2-1", b"2-1"]
 
 

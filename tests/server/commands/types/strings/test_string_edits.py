@@ -11,6 +11,7 @@ from everwrite.bindings import discarded
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.crdt.need import Prerequisite
 from everwrite.errors import ProtocolError
+from tests.support import native
 from tests.support.differential import random_commands
 from tests.support.regions import regions
 from tests.support.sampling import seeds
@@ -122,7 +123,7 @@ def test_an_aborted_group_takes_its_patches_back(three, flushed):
 )
 def test_the_newest_write_wins_the_whole_value(three, transport, older, newer, kept, lost):
     east, west, _ = three
-    discarded.keep_notes(west.store)
+    native.keep_notes(west.store)
     east.run(older)
     west.after(east).run(newer)
     discarded.take_notes(west.store)
@@ -134,7 +135,7 @@ def test_the_newest_write_wins_the_whole_value(three, transport, older, newer, k
 
 def test_the_loser_is_journaled_where_it_was_written_even_if_the_winner_has_merged_first(three):
     east, west, _ = three
-    discarded.keep_notes(east.store)
+    native.keep_notes(east.store)
     discarded.take_notes(east.store)
     east.run("append k a")
     west.after(east).run("append k b")

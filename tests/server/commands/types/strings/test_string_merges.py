@@ -7,7 +7,7 @@ import pytest
 
 from everwrite.bindings import discarded
 from everwrite.crdt.need import Need
-from tests.support import eventually
+from tests.support import eventually, native
 from tests.support.regions import regions
 from tests.support.stores import exchange
 
@@ -69,7 +69,7 @@ def test_merge_rule(two, name):
 
 def test_the_journal_gets_the_bitmap_that_lost(two):
     store = two[0].store
-    discarded.keep_notes(store)
+    native.keep_notes(store)
     discarded.take_notes(store)
     race(*two, *CASES["setbit"][:3])
     note = discarded.take_notes(store)[0][-1]

@@ -16,7 +16,7 @@ from everwrite.errors import ConfigError, CorruptionError, StorageError
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair import exchange
 from everwrite.replica.repair.digest_rebuild import rebuild
-from everwrite.replica.repair.leaf_scan import scan_leaves
+from everwrite.replica.repair.leaf_scan import finished, scan_portions
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import partitions_in
 from everwrite.server.replication.protocol.ring.placement_migration import Migrated, Migration, migrate
@@ -81,7 +81,7 @@ def check(network: PlacedNetwork, round_: int, extra: dict[bytes, Any] | None = 
         store = node.store
         found = {key: set(store.set(key)) if kind == "set" else store[key] for key, kind in store._keys(b"")}
         assert found == {key: value for key, value in expected.items() if holds(node, key)}, node.name
-        assert all(holds(node, key) for key in scan_leaves(store, range(1 << 14))[1])
+        assert all(holds(node, key) for key in finished(scan_portions(store, range(1 << 14)))[1])
         assert store.digest_leaves() == rebuild(store)
 
 

@@ -4,12 +4,12 @@ from random import Random
 
 import pytest
 
-from everwrite.bindings import access
 from everwrite.bindings.expired_keys import count_expired
 from everwrite.integrity.table_repair import ALL_LEAVES, leaf_bitmap
 from everwrite.server.replication.protocol.wire.codec import encode_frame
 from everwrite.server.replication.protocol.wire.messages import Refetch
 from everwrite.server.replication.replicator.cleanup.absence import Absence
+from tests.support import native
 from tests.support.bootstrap import FillingNetwork
 from tests.support.sampling import seeds
 
@@ -37,7 +37,7 @@ def put(node, key, seconds):
 def extend(node, key):
     alive = key in node.store
     if alive:
-        access.expire_at(node.store, key, node.clock_ms() + 3_600_000)
+        native.expire_at(node.store, key, node.clock_ms() + 3_600_000)
         node.call("local_write")
     return alive
 

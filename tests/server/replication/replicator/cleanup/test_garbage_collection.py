@@ -13,6 +13,7 @@ from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Pull
 from everwrite.server.replication.replicator.cleanup import garbage_collection
+from tests.support import native
 from tests.support.bootstrap import PARTITIONS, FillingNetwork, StoreNode
 from tests.support.replication import messages
 
@@ -33,7 +34,7 @@ def delete_all(network: FillingNetwork, by: str = "us-b", keys: Iterable[bytes] 
 def heads(node: StoreNode) -> int:
     """How many keys, deleted ones too, a node keeps something of when it has merged all."""
     node.store.compact()
-    return sum(node.store.partition_sizes(0)[0])
+    return sum(native.partition_sizes(node.store, 0)[0])
 
 
 def test_a_region_forgets_what_was_deleted() -> None:

@@ -22,7 +22,6 @@ import trustme
 from everwrite import Database
 from everwrite.bindings.access import keep_system_resident
 from everwrite.errors import StorageError
-from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
@@ -41,6 +40,7 @@ from tests.server.requests.reactor.test_restarts import draw_command
 from tests.support import eventually_async, free_port
 from tests.support.cold_disk import ColdDisk
 from tests.support.doubles.fake_store import FakeStore
+from tests.support.native import FaultyFiles
 from tests.support.sampling import seeds
 from tests.support.serving import Serving, request
 

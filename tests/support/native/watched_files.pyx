@@ -13,8 +13,8 @@ import os
 
 from everwrite.errors import StorageError
 
-from everwrite.fs.files cimport Files, OpenMode, set_errno
-from everwrite.util.status cimport READING, Status, fault_io
+from everwrite.fs._native cimport Files, OpenMode, set_errno
+from everwrite.util._native cimport READING, Status, fault_io
 
 _DOING = {
     "open": b"opening a file",

@@ -1,17 +1,17 @@
-"""A place in an Lsm's map that can be moved both ways: for tools and tests. Native callers use Lsm's own iterators."""
+"""A place in an Lsm's map that can be moved both ways."""
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint64_t
 
-from everwrite.storage.lsm cimport UNFILTERED, Lsm, LsmIterator
-from everwrite.storage.table_reader cimport HashCursor, hash_cursor_free, hash_cursor_init, hash_cursor_next
-from everwrite.storage.versions cimport Version
-from everwrite.util.arguments cimport slice_bytes
-from everwrite.util.coding cimport Slice, slice_of
-from everwrite.util.status cimport check
+from everwrite.storage._native cimport (
+    UNFILTERED, HashCursor, Lsm, LsmIterator, Version, hash_cursor_free, hash_cursor_init, hash_cursor_next,
+)
+from everwrite.util._native cimport Slice, check, slice_bytes, slice_of
 
 from everwrite.errors import ClosedError
+
+_ABOVE_ALL_BYTES = 1 << 17  # longer than any key
 
 
 # __dealloc__ needs the tree.
@@ -57,7 +57,7 @@ cdef class LsmCursor:
 
     def last(self):
         """Go to the last entry."""
-        return self._arrived(self.lsm.seek_last(self.it))
+        return self.seek_for_prev(b"\xff" * _ABOVE_ALL_BYTES)
 
     def next(self):
         """Go to the next entry in key order."""

@@ -8,8 +8,7 @@ cimport cython
 from libc.errno cimport EIO
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.fs.files cimport PosixFiles, set_errno
-from everwrite.fs.mapping cimport FileMapping
+from everwrite.fs._native cimport FileMapping, PosixFiles, set_errno
 
 cdef enum SystemCall:
     CALL_OPEN
