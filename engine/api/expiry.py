@@ -49,7 +49,7 @@ def reap_stable(store: Store, members: Collection[int]) -> None:
 
 def expired_since(store: Store, report: bytes) -> bool:
     """Whether a key has expired since the store wrote `report`: other members need a new one to remove it."""
-    decoded = decode_clock_report(report, store.applied)
+    decoded = decode_clock_report(report, store.applied_dict())
     expiry_ms = store.next_expiry_ms(0 if decoded is None else decoded.clock_ms)
     return expiry_ms is not None and expiry_ms <= store.wall_ms()
 

@@ -57,7 +57,7 @@ def newest_reports(store: Store, members: Collection[int]) -> dict[int, InStream
     reports = {}
     for member in set(members):
         written = store.system_write(report_name(member))
-        vector = None if written is None else decode_report(written[2], store.applied)
+        vector = None if written is None else decode_report(written[2], store.applied_dict())
         if written is not None and vector is not None:
             reports[member] = InStreamReport(written[0], written[1], vector)
     return reports
