@@ -51,7 +51,7 @@ class Session:
         scoped: bool = False,
         residency: bytes = b"",
         versions: tuple[Release | None, Version | None] = (None, None),
-        runs: Mapping[int, int] = ...,
+        runs: Mapping[int, int] | tuple[()] = ...,
     ) -> bytes: ...
     def heartbeat(
         self,
