@@ -89,15 +89,18 @@ class Dialler:
             self.arrange(now)
 
     def retry(self, now: float, peer: Peer, patience: float) -> None:
-        """The peer's region is back: end the back-off, and give a dial under way only `patience` seconds in all."""
+        """The peer's region is back: end the back-off, and give a dial under way only `patience` seconds in all.
+
+        That happens once in each outage. Under overload the dial is merely slow, and repeating it would add to that.
+        """
         self.hurry(now, peer)
-        if peer.dial_deadline is not None:
-            peer.attempts = 0
+        if peer.dial_deadline is not None and not peer.is_retried:
+            peer.attempts, peer.is_retried = 0, True
             peer.dial_deadline = min(peer.dial_deadline, max(now, peer.dialled_at + patience))
 
     def answered(self, peer: Peer) -> bool:
         """A dial has succeeded. Returns whether its connection is to be used."""
-        peer.unanswered_since = None
+        peer.unanswered_since, peer.is_retried = None, False
         if peer.probed and not self._follows(peer):
             peer.note_probe()
             return False

@@ -71,6 +71,7 @@ class Peer:
         self.dial_deadline: float | None = None
         self.redial_at: float | None = None
         self.unanswered_since: float | None = None  # since when its dials or `receiver` have had no answer
+        self.is_retried = False  # a dial was cut short since then
         self.probed = False  # the last dial only tests the link
         self.attempts = 0
         self.retry_soon = True

@@ -43,6 +43,8 @@ class LinkReports:
         self.due_at = math.inf  # when `flood` has something to send
         self._own, self._peers, self._links, self._now_ms, self._emit = own, peers, links, now_ms, emit
         self._known: dict[int, dict[Place, int]] = {}  # by connection: the versions that its peer has
+        # For each node of this region: its lost remote peers, and the first report that had them.
+        self._exported: dict[Place, tuple[set[tuple[str, str]], LinkReport]] = {}
         self._flooded_at = -math.inf
 
     def publish(self, now: float, **fields: object) -> bool:
@@ -77,6 +79,7 @@ class LinkReports:
                 is_news = True
                 if place == self._own:  # of an earlier process, whose clock was ahead
                     self._supersede(self.by_place[place], report.version)
+                    self._exported.pop(place, None)
                 else:
                     self.by_place[place] = report
             known[place] = max(report.version, known.get(place, 0))
@@ -92,11 +95,17 @@ class LinkReports:
     def flood(self, now: float) -> None:
         """Send each peer the reports that it lacks."""
         self.due_at, self._flooded_at = math.inf, now
-        regional = {place: each for place, each in self.by_place.items() if place.region == self._own.region}
+        # Other regions need only the lost links between regions, which change far less often than the rest.
+        for place, report in self.by_place.items():
+            if place.region == self._own.region:
+                lost = {peer for peer in report.lost if peer[0] != place.region}
+                if place not in self._exported or self._exported[place][0] != lost:
+                    self._exported[place] = lost, report
+        exported = {place: report for place, (_, report) in self._exported.items() if place in self.by_place}
         for connection, known in self._known.items():
             session = self._links[connection].session
             is_near = session.hello is not None and session.hello.region == self._own.region
-            reports = self.by_place if is_near else regional
+            reports = self.by_place if is_near else exported
             if news := {place: each for place, each in reports.items() if known.get(place, -1) < each.version}:
                 known.update({place: each.version for place, each in news.items()})
                 self._emit(SendFrame(connection, session.encode(LinkNews([*news.values()])), urgent=True))
