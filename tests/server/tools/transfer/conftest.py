@@ -78,7 +78,7 @@ def add_transfers(host):
         return {"local/local-0": transfers.state()}
 
     transfers = Transfers(host.store, TransferHost("local", "local-0", gather, host.frontend.close_client, None))
-    host.control.add(transfer_commands(transfers, host.store, host.access, lambda: True))
+    host.control.add(transfer_commands(transfers, host.store, host.access))
 
 
 @pytest.fixture(autouse=True)
