@@ -572,9 +572,12 @@ class DiskBudget(GrowthGuard):
     def _awaits_space(self) -> bool:
         """Whether the log or a flush has only outrun compaction, or the release of old log and ballast."""
         with self._lock:
-            if not (self._measure() and self._is_paced and self._tenant.lacks_space()):
-                return False
             now, (first, last) = time.monotonic(), self._lacked_at
+            if not (self._measure() and (self._is_paced or self._free < self._working_bytes <= self._releasable_bytes)):
+                return False
+            if not self._tenant.lacks_space():
+                # Maintenance may have found space between the refusal and this question.
+                return now < last + WAITING_SECONDS
             first = now if now > last + WAITING_SECONDS else first
             self._lacked_at = first, now
             self._wanted_free = max(self._wanted_free, 2 * self.table_bytes + self._working_bytes)
