@@ -112,12 +112,6 @@ def test_keys_expire_and_extensions_hold_in_every_region() -> None:
 
 
 @pytest.mark.slow
-def test_a_ttl_that_a_repair_has_ended_does_not_pass_for_a_persist() -> None:
-    """In this run a store without lifetime records once restored an expired counter without a TTL."""
-    assert run_seeds("expiry", "engine", [920030])["repairs"]
-
-
-@pytest.mark.slow
 def test_the_simulator_finds_keys_that_are_removed_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Expiry, "step", lambda self, now, database, limit, *_: database.reap_expired(limit))
     with pytest.raises(SeedFailed, match=r"is lost|without a TTL"):

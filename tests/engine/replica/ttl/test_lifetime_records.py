@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 import everwrite
+from everwrite.bindings import access
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
 from everwrite.storage import manifest
@@ -80,6 +81,28 @@ def test_an_end_without_a_record_is_repaired_after_another_store_has_repaired_th
         deliver(unrecorded, extender)
         collect_garbage(unrecorded, *stores)
     assert set(extender.set(KEY)) == {b"old", b"survivor", b"unrecorded", b"new"}
+
+
+def test_a_ttl_that_a_repair_has_ended_does_not_pass_for_a_persist():
+    ender, remover = stores = sharing(2, keys=())
+    with open_store(3, now_ms=NOW_MS, pack_bytes=0) as unrecorded:
+        stores.append(unrecorded)
+        access.increment(unrecorded, KEY, 1)
+        unrecorded.expire(KEY, 10)
+        exchange(*stores)
+        at(1, *stores)
+        unrecorded.expire(KEY, 12)
+        stream_changes(unrecorded, remover)
+        access.increment(remover, KEY, 10)
+        at(20, *stores)
+        access.increment(ender, KEY, 100)
+        ender.expire(KEY, 10)
+        # The removal of the leftovers clears the extended TTL before the end of the first one arrives.
+        for sender, receiver in ((ender, remover), (remover, unrecorded), (ender, unrecorded)):
+            stream_changes(sender, receiver)
+            receiver.repair_expiry(wait=False)
+        exchange(*stores)
+        assert [(db[KEY], db.ttl(KEY)) for db in stores] == [(b"100", 10)] * 3
 
 
 @pytest.mark.parametrize("deliver", [send_changes, resync])
