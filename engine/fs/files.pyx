@@ -604,7 +604,7 @@ cdef class PosixFiles(Files):
             raise _storage_error(error, "listing a directory") from error
 
     def mkdir(self, path):
-        """Make the folder `path` and those above it, durably. One that exists is fine."""
+        """Make the folder `path` and those above it, durably and for their owner only. One may exist."""
         name = os.path.abspath(os.fsdecode(path))
         missing = []
         while not os.path.isdir(name):
@@ -612,7 +612,7 @@ cdef class PosixFiles(Files):
             name = os.path.dirname(name)
         try:
             for folder in reversed(missing):
-                os.makedirs(folder, exist_ok=True)
+                os.makedirs(folder, 0o700, exist_ok=True)
                 self.sync_folder(os.path.dirname(folder))
         except OSError as error:
             if isinstance(error, StorageError):

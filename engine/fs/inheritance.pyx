@@ -85,7 +85,7 @@ cdef void _remove(int handle, const void* data) noexcept nogil:
 cdef int tracked_open(const char* path, int flags) noexcept nogil:
     cdef int handle
     pthread_rwlock_rdlock(&fork_lock)
-    handle = posix_open(path, flags | O_CLOEXEC, 0o644)
+    handle = posix_open(path, flags | O_CLOEXEC, 0o640)  # the directory decides whether the group gets in
     if handle >= 0:
         _add(handle, NULL, 0)
     pthread_rwlock_unlock(&fork_lock)

@@ -279,7 +279,7 @@ def salvage(path: str | os.PathLike[str], to: str | os.PathLike[str]) -> tuple[R
     lock = _locked(files, folder)
     try:
         patient = _Patient(files, folder)
-        target.mkdir(parents=True)
+        files.mkdir(target)
         scratch = target / "salvage.tmp"
         try:
             result = _Rescue(patient, scratch, target).result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import struct
 import threading
 from collections.abc import Callable
@@ -373,3 +374,22 @@ def test_a_journal_in_use_is_left_out_with_a_warning(tmp_path: Path, caplog: pyt
 def test_a_marker_may_not_name_files_outside_the_backup(name: str) -> None:
     with pytest.raises(everwrite.CorruptionError, match="outside the backup"):
         decode_marker(encode_marker(BackupInfo(0, 1, {name: (0, 0)})), "BACKUP")
+
+
+@pytest.mark.parametrize("prepared", [False, True])
+def test_stores_and_their_copies_are_private_whatever_the_umask(tmp_path: Path, prepared: bool) -> None:
+    existing = [tmp_path / name for name in ("store", "backup", "restored")] if prepared else []
+    umask = os.umask(0)
+    try:
+        for folder in existing:
+            folder.mkdir(0o755)
+        with everwrite.open(tmp_path / "store", "os") as db:
+            db[b"login"] = b"secret"
+            db.backup(tmp_path / "backup")
+        everwrite.restore(tmp_path / "backup", tmp_path / "restored")
+        salvage(tmp_path / "store", tmp_path / "salvaged")
+    finally:
+        os.umask(umask)
+    modes = {path: path.stat().st_mode & 0o777 for path in tmp_path.rglob("*")}
+    assert [modes.pop(folder) for folder in existing] == [0o755] * len(existing)
+    assert {(path.is_dir(), mode) for path, mode in modes.items()} == {(True, 0o700), (False, 0o640)}

@@ -45,8 +45,8 @@ class HistoryFiles:
         return failures
 
     def _write(self, path: Path, slots: Mapping[int, bytes]) -> None:
-        self.folder.mkdir(exist_ok=True)
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
+        self.folder.mkdir(0o700, exist_ok=True)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o640)
         try:
             for offset, slot in slots.items():
                 if os.pwrite(descriptor, slot, offset) < len(slot):
