@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -12,19 +12,24 @@ from msgspec.structs import replace
 
 from everwrite.bindings.access import system_get, system_items, system_set
 from everwrite.replica.store import Store
+from everwrite.server.commands.auth.edits import History, extended, merged
 from everwrite.server.commands.auth.passwords import digest_of
 from everwrite.server.commands.auth.policy import Policy
 from everwrite.server.commands.auth.rules import DEFAULT, OPEN_DEFAULT, User
 
-__all__ = ["NAME", "NO_PASSWORD", "PREFIX", "Directory", "decode_user", "encode_user"]
+__all__ = ["NAME", "NO_PASSWORD", "PREFIX", "Directory", "decode_user", "encode_user", "stored_users"]
 
 logger = logging.getLogger("everwrite.audit")
 
 PREFIX: Final = b"user/"
+HISTORY_PREFIX: Final = b"user-edits/"
+# An edit that loses in the user's register changes only a history, so each refresh rereads those of so many users.
+REREAD_USERS: Final = 256
 NAME: Final = re.compile(rb"[^\s\0]{1,256}")
 # The credential of a login that needed no password.
 NO_PASSWORD: Final = b""
 _RECORDS: Final = msgspec.msgpack.Decoder(User | tuple[User])
+_HISTORIES: Final = msgspec.msgpack.Decoder(History)
 
 
 def encode_user(user: User | None) -> bytes:
@@ -42,12 +47,30 @@ def decode_user(record: bytes) -> User | None:
     return user
 
 
+def stored_users(store: Store) -> dict[bytes, bytes]:
+    """The record of each user, by name, with concurrent edits merged."""
+    names = (key.removeprefix(PREFIX) for key, _ in system_items(store, PREFIX, with_empty=False))
+    return {name: record for name in names if (record := _record(store, name))}
+
+
+def _histories(store: Store, name: bytes) -> dict[int, History]:
+    items = system_items(store, HISTORY_PREFIX + name + b"\0")
+    return {int(key.rpartition(b"\0")[2], 16): _HISTORIES.decode(value) for key, value in items}
+
+
+def _record(store: Store, name: bytes) -> bytes:
+    record = system_get(store, PREFIX + name) or b""
+    histories = _histories(store, name) if record else {}
+    return encode_user(merged(histories)) if histories else record
+
+
 class Directory:
     """Keeps `policy` in step with the store.
 
     Attributes:
         users: By name, as they apply at this node.
-        records: The stored record of each user, by name.
+        records: The record of each user, by name.
+        keeps_histories: Whether the cluster version allows the histories that merge concurrent edits.
         local_digests: Of the passwords that this node's settings give the user `default`.
         watchers: Called with the previous `users` after each change.
     """
@@ -56,11 +79,14 @@ class Directory:
         self.policy = policy
         self.users: dict[bytes, User] = {}
         self.records: dict[bytes, bytes] = {}
+        self.keeps_histories = False
         self.local_digests: tuple[bytes, ...] = ()
         self.watchers: list[Callable[[Mapping[bytes, User]], object]] = []
         self._store = store
-        self._items: list[tuple[bytes, bytes]] | None = None
+        self._items: list[tuple[bytes, bytes]] = []
+        self._turn = 0  # the next of `_items` whose histories are reread
         self.refresh()
+        self._apply()
 
     def set_local_passwords(self, passwords: Iterable[bytes]) -> None:
         """Require one of these passwords, or a stored one, of the user `default`."""
@@ -72,29 +98,34 @@ class Directory:
     def refresh(self) -> None:
         """Take the changes that the store has received. Raises what reading the store raises."""
         items = system_items(self._store, PREFIX, with_empty=False)
-        if items != self._items:
-            self._items = items
-            self.records = {name.removeprefix(PREFIX): record for name, record in items}
-            self._apply()
+        start = self._turn if self._turn < len(items) else 0
+        self._turn = start + REREAD_USERS
+        changed = set() if items == self._items else {*items} ^ {*self._items}
+        self._reread({key.removeprefix(PREFIX) for key, _ in (*changed, *items[start : self._turn])})
+        self._items = items
 
     def refresh_user(self, name: bytes) -> None:
-        """As `refresh` if this user has changed. Otherwise it reads no other user."""
-        if NAME.fullmatch(name) and (system_get(self._store, PREFIX + name) or b"") != self.records.get(name, b""):
-            self.refresh()
+        """Take the changes of one user. It reads no other user."""
+        if NAME.fullmatch(name):
+            self._reread([name])
 
-    def put(self, name: bytes, expected: bytes, record: bytes) -> bytes | None:
+    def put(self, name: bytes, expected: bytes, record: bytes, rules: Sequence[bytes] = ()) -> bytes | None:
         """Store a user's record if it is `expected` now; else return what it is. Raises ValueError for a bad one.
 
+        `rules` have made `record` of `expected`, and contain only hashed passwords.
         Call it in an atomic group, under the store's lock.
         """
         if not NAME.fullmatch(name):
             raise ValueError("the name is invalid")
-        decode_user(record)
-        current = system_get(self._store, PREFIX + name) or b""
+        user, current = decode_user(record), _record(self._store, name)
         if current != expected:
             return current
         if record or current:
             system_set(self._store, PREFIX + name, record)
+        if (histories := _histories(self._store, name)) or self.keeps_histories:
+            store_id = self._store.store_id
+            history = msgspec.msgpack.encode(extended(histories, store_id, user, rules))
+            system_set(self._store, b"%s%s\0%012x" % (HISTORY_PREFIX, name, store_id), history)
         return None
 
     def is_valid(self, name: bytes, credential: bytes) -> bool:
@@ -103,6 +134,12 @@ class Directory:
         if user is None or not user.enabled:
             return False
         return user.nopass or credential in user.passwords or (name == DEFAULT and credential in self.local_digests)
+
+    def _reread(self, names: Iterable[bytes]) -> None:
+        records = {name: _record(self._store, name) for name in names}
+        if any(record != self.records.get(name, b"") for name, record in records.items()):
+            self.records = {name: record for name, record in (self.records | records).items() if record}
+            self._apply()
 
     def _apply(self) -> None:
         users = {DEFAULT: OPEN_DEFAULT}

@@ -129,17 +129,22 @@ class User(msgspec.Struct, frozen=True):
 OPEN_DEFAULT: Final = User(b"", True, True, (), (Selector((b"+@all",), ((b"*", READ | WRITE),), (b"*",)),))
 
 
-def apply_rules(user: User, rules: Sequence[bytes]) -> User:
+def apply_rules(user: User, rules: Sequence[bytes], applied: list[bytes] | None = None) -> User:
     """The user after the rules of ACL SETUSER. It hashes passwords: call it in a thread.
 
-    Raises `RuleError` with Redis's text for the first rule that is invalid.
+    Appends the rules to `applied`, with hashed passwords. Raises `RuleError` with Redis's text for an invalid rule.
     """
     for rule in _joined(rules):
         try:
-            user = _apply(user, rule)
+            if len(rule) > RULE_BYTES_MAX:
+                raise RuleError(f"A rule has at most {RULE_BYTES_MAX} bytes")
+            hashed = _hashed(user, rule)
+            user = _apply(user, hashed)
             _check_size(user)
         except RuleError as error:
             raise RuleError(f"Error in ACL SETUSER modifier '{_shown(rule)}': {error}") from None
+        if applied is not None:
+            applied.append(hashed)
     return user
 
 
@@ -172,8 +177,6 @@ def _check_size(user: User) -> None:
 
 
 def _apply(user: User, rule: bytes) -> User:
-    if len(rule) > RULE_BYTES_MAX:
-        raise RuleError(f"A rule has at most {RULE_BYTES_MAX} bytes")
     root, *others = user.selectors
     match rule.lower():
         case b"on" | b"off":
@@ -186,22 +189,19 @@ def _apply(user: User, rule: bytes) -> User:
             return replace(user, selectors=(root,))
         case b"sanitize-payload" | b"skip-sanitize-payload":
             return user  # payloads are always validated
-    if rule[:1] in b"><#!":
-        return _apply_password(user, rule)
+    if salted := _SALTED_HASH.fullmatch(rule):
+        return _apply_password(user, rule[:1], *(bytes.fromhex(each.decode()) for each in salted.groups()))
     if rule.startswith(b"("):
         return replace(user, selectors=(*user.selectors, functools.reduce(_select, rule[1:-1].split(), Selector())))
     return replace(user, selectors=(_select(root, rule), *others))
 
 
-def _apply_password(user: User, rule: bytes) -> User:
+def _hashed(user: User, rule: bytes) -> bytes:
+    """A password rule in the form `#scrypt:SALT:HASH` or `!scrypt:SALT:HASH`; any other rule unchanged."""
     operator, text = rule[:1], rule[1:]
-    if salted := _SALTED_HASH.fullmatch(rule):
-        salt, stored = (bytes.fromhex(each.decode()) for each in salted.groups())
-        if operator == b"#" and salt != user.salt:
-            if user.passwords:
-                raise RuleError("The user has passwords with another salt. Put 'resetpass' before this hash")
-            user = replace(user, salt=salt)
-    elif operator in b"><":
+    if operator not in b"><#!" or _SALTED_HASH.fullmatch(rule):
+        return rule
+    if operator in b"><":
         stored = derive(user.salt, digest_of(text))
     elif re.fullmatch(b"[0-9a-f]{64}", text):
         digest = bytes.fromhex(text.decode())
@@ -211,8 +211,14 @@ def _apply_password(user: User, rule: bytes) -> User:
         raise RuleError(
             "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
         )
-    if operator in b">#":
-        return replace(user, nopass=False, passwords=tuple(dict.fromkeys((*user.passwords, stored))))
+    return f"{'#' if operator in b'>#' else '!'}scrypt:{user.salt.hex()}:{stored.hex()}".encode()
+
+
+def _apply_password(user: User, operator: bytes, salt: bytes, stored: bytes) -> User:
+    if operator == b"#":
+        if salt != user.salt and user.passwords:
+            raise RuleError("The user has passwords with another salt. Put 'resetpass' before this hash")
+        return replace(user, salt=salt, nopass=False, passwords=tuple(dict.fromkeys((*user.passwords, stored))))
     if stored not in user.passwords:
         raise RuleError("The password you are trying to remove from the user does not exist")
     return replace(user, passwords=tuple(each for each in user.passwords if each != stored))

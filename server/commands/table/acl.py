@@ -20,7 +20,7 @@ def _put_user(call: StoreCall) -> object:
     return OK if current is None else current
 
 
-_USERS: Final = Merge(Outcome.ORDERED, "Of concurrent changes to one user, the last one wins as a whole.")
+_USERS: Final = Merge(Outcome.ORDERED, "Concurrent changes all apply, and a revocation wins over a conflicting grant.")
 
 ROWS: tuple[Row, ...] = (
     Row("acl", -2, "", "", "6.0.0", "Manage users and their permissions"),
@@ -45,6 +45,6 @@ ROWS: tuple[Row, ...] = (
     Row("acl|whoami", 2, _OPEN, "", "6.0.0", "Get the connection's user"),
     Row("ew.admin", 1, f"{_ADMIN} no_audit all_databases", "", "0.2.0",
         "Do nothing: the right to this command opens the HTTP admin routes"),
-    Row("ew.putuser", 4, f"{_SECRET} may_replicate routed everywhere internal", "", "0.2.0",
+    Row("ew.putuser", -4, f"{_SECRET} may_replicate routed everywhere internal", "", "0.2.0",
         "Used between nodes: replace the record of a user if it is the expected one", run=_put_user, merge=_USERS),
 )  # fmt: skip

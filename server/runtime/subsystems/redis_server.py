@@ -12,6 +12,7 @@ from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.token_keys import SessionTokens
+from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.pubsub.router import Router
@@ -109,6 +110,7 @@ class RedisServer:
 
     def _follow_version(self, core: Core) -> None:
         version = core.replicator.version.current
+        self.access.directory.keeps_histories = version.release >= Release(0, 7)
         hashes = "everwrite,redis" if version.has_old_sketches else "redis,everwrite"
         if self._hash_fields.get("hyperloglog_hashes") != hashes:
             register_access.allow_redis_hash(self.store, by_default=not version.has_old_sketches)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 import os
@@ -15,7 +16,7 @@ from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.commands.auth.audit import Audit
 from everwrite.server.commands.auth.directory import NO_PASSWORD, Directory
 from everwrite.server.commands.auth.logins import Logins, TooManyLogins
-from everwrite.server.commands.auth.passwords import read_password_file
+from everwrite.server.commands.auth.passwords import SALT_BYTES, read_password_file
 from everwrite.server.commands.auth.rules import DEFAULT, User
 from everwrite.server.commands.resp.arguments import LATER, CommandError
 from everwrite.server.commands.resp.resp import Error, encode
@@ -50,6 +51,7 @@ class Access:
         self.logins = Logins(self.directory, self.audit, on_overuse)
         # Connections that are changing users: they keep their login until they have their reply.
         self.spared: set[int] = set()
+        self._certs = host.config.certs
         self._reviewed_at = -math.inf
         self._stored = trio.Event()
         self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[object]]]](math.inf)
@@ -83,10 +85,17 @@ class Access:
         if self.policy.requires_login:
             self._frontend.close_anonymous(LOGIN_SECONDS)
 
-    def put_user(self, name: bytes, expected: bytes, record: bytes) -> bytes | None:
+    def put_user(self, name: bytes, expected: bytes, record: bytes, *rules: bytes) -> bytes | None:
         """`Directory.put` at the leader, whose policy checks scripts and transactions and so must not lag."""
         self._stored.set()
-        return self.directory.put(name, expected, record)
+        return self.directory.put(name, expected, record, rules)
+
+    def salt_for(self, name: bytes) -> bytes:
+        """The salt of a new user. It is the same in the whole cluster, so that concurrent creations can merge."""
+        if self._certs is not None:
+            with suppress(OSError):
+                return hashlib.sha256(self._certs.ca.read_bytes() + name).digest()[:SALT_BYTES]
+        return os.urandom(SALT_BYTES)
 
     def later(self, client: Client, work: Callable[[], Awaitable[object]]) -> object:
         """Reply to a control command with what `work` returns, or the `CommandError` that it raises."""

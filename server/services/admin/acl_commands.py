@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.server.commands.auth.directory import NAME, NO_PASSWORD, decode_user, encode_user
-from everwrite.server.commands.auth.passwords import SALT_BYTES
+from everwrite.server.commands.auth.passwords import digest_of
 from everwrite.server.commands.auth.rules import CATEGORIES, DEFAULT, OPEN_DEFAULT, RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import TABLE, row_of
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word, wrong_arity
@@ -99,13 +99,15 @@ class AclCommands:
         if name not in self._users() and len(self._users()) >= USERS_MAX:
             return Error(f"ERR a cluster has at most {USERS_MAX} users")
 
-        async def edit(user: User | None) -> User:
+        async def edit(user: User | None, applied: list[bytes]) -> User:
             user = user or (OPEN_DEFAULT if name == DEFAULT else User(b""))
-            user = replace(user, salt=user.salt or secrets.token_bytes(SALT_BYTES))
+            user = replace(user, salt=user.salt or self._access.salt_for(name))
             try:
-                user = await trio.to_thread.run_sync(apply_rules, user, rules, limiter=self._hashing)
+                user = await trio.to_thread.run_sync(apply_rules, user, rules, applied, limiter=self._hashing)
             except RuleError as error:
                 raise CommandError(f"ERR {error}") from None
+            if name == DEFAULT and user.enabled and any(map(self._revokes_local_password, rules)):
+                raise CommandError("ERR 'default' has a password in the node's settings, which ACL rules cannot remove")
             return user
 
         async def work() -> object:
@@ -113,6 +115,12 @@ class AclCommands:
             return OK
 
         return self._access.later(client, work)
+
+    def _revokes_local_password(self, rule: bytes) -> bool:
+        digests = self._directory.local_digests
+        if rule.startswith(b"<"):
+            return digest_of(rule[1:]) in digests
+        return any(rule.lower() in (b"reset", b"resetpass", b"nopass", b"!" + each.hex().encode()) for each in digests)
 
     @functools.cached_property
     def _hashing(self) -> trio.CapacityLimiter:
@@ -124,7 +132,7 @@ class AclCommands:
         if DEFAULT in names:
             return Error("ERR The 'default' user cannot be removed")
 
-        async def remove(user: User | None) -> None:
+        async def remove(user: User | None, applied: list[bytes]) -> None:
             return None
 
         async def work() -> object:
@@ -132,16 +140,20 @@ class AclCommands:
 
         return self._access.later(client, work)
 
-    async def _change(self, client: Client, name: bytes, edit: Callable[[User | None], Awaitable[User | None]]) -> bool:
+    async def _change(
+        self, client: Client, name: bytes, edit: Callable[[User | None, list[bytes]], Awaitable[User | None]]
+    ) -> bool:
         """Replace a user by what `edit` makes of it, atomically within the region. Returns whether it existed."""
         async with self._changing:
             self._access.spared.add(client.id)
             try:
-                self._directory.refresh()
+                self._directory.refresh_user(name)
                 record = self._directory.records.get(name, b"")
                 for _ in range(ATTEMPTS_MAX):
-                    changed = encode_user(await edit(_readable(record)))
-                    reply = await self._run(encode([b"EW.PUTUSER", name, record, changed]))
+                    applied: list[bytes] = []
+                    changed = encode_user(await edit(_readable(record), applied))
+                    rules = applied if self._directory.keeps_histories else []
+                    reply = await self._run(encode([b"EW.PUTUSER", name, record, changed, *rules]))
                     if reply.startswith(b"-"):
                         raise CommandError(error_text(reply))
                     if reply.startswith(b"+"):
@@ -149,7 +161,7 @@ class AclCommands:
                     record = decode(reply)
                 raise CommandError("ERR the user keeps changing; nothing was done: try again")
             finally:
-                self._directory.refresh()
+                self._directory.refresh_user(name)
                 self._access.spared.discard(client.id)
                 self._keep_or_end(client)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from everwrite.errors import AuthenticationError, BackupError, ServerError
-from everwrite.server.commands.auth.directory import PREFIX as USERS
+from everwrite.server.commands.auth.directory import stored_users
 from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in, index_records
 from everwrite.server.commands.resp.arguments import CommandError
@@ -172,7 +172,7 @@ def add_scripts(image: Image, client: Client, writer: Send) -> int:
 
 def add_users(image: Image, client: Client) -> tuple[list[bytes], list[bytes]]:
     """Create the users that the cluster has no record of. Returns their names, and those that differ and were kept."""
-    records = {name.removeprefix(USERS): record for name, record in image.stores[0].system_items(USERS) if record}
+    records = stored_users(image.stores[0])
     added, kept = [], []
     # Replacing `default` may end this connection's login.
     for name in sorted(records, key=lambda name: name == DEFAULT):

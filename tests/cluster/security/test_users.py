@@ -1,4 +1,4 @@
-"""Users in a region of three data nodes and one without data, all with a password file."""
+"""Users and their revocation on real nodes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.links import running_links
 from tests.cluster.processes import Node, Region
 from tests.support import eventually
 from tests.support.serving import Peer, request
@@ -49,3 +50,36 @@ def test_users_and_their_revocation_reach_every_node(tmp_path: Path) -> None:
         assert admins[0].ask("ACL", "DELUSER", "shop") == b":1\r\n"
         assert [peer.sock.recv(1) for peer in peers] == [b""] * len(nodes)
         assert not [node.name for node in nodes if "-secret" in node.background.output()]
+
+
+@pytest.mark.slow
+def test_edits_on_both_sides_of_a_partition_merge(tmp_path: Path) -> None:
+    with running_links() as links, ExitStack() as stack:
+        us = Region(tmp_path, 1, name="us", links=links)
+        eu = Region(tmp_path, 1, name="eu", links=links, beside=[us])
+        nodes = us.nodes + eu.nodes
+        for node in nodes:
+            stack.callback(node.end)
+            node.launch()
+        one, other = (stack.enter_context(Peer(node.wait_ready().redis_port)) for node in nodes)
+
+        def logins(node: Node) -> list[bool]:
+            attempts = ("gone", "old"), ("shop", "old"), ("shop", "new"), ("twice", "same")
+            with Peer(node.redis_port) as peer:
+                return [peer.ask("AUTH", *attempt) == OK for attempt in attempts]
+
+        for name in "gone", "shop":
+            assert one.ask("ACL", "SETUSER", name, "on", ">old", "+@all") == OK
+        eventually(lambda: b"shop" in other.ask("ACL", "USERS"))
+        links.cut("us-0", "eu-0")
+        assert one.ask("ACL", "DELUSER", "gone") == b":1\r\n"
+        assert one.ask("ACL", "SETUSER", "shop", "<old", ">new") == OK
+        for name in "gone", "shop":
+            assert other.ask("ACL", "SETUSER", name, "~report:*") == OK
+        for peer, key in (one, "us"), (other, "eu"):
+            assert peer.ask("ACL", "SETUSER", "twice", "reset", "on", ">same") == peer.ask("SET", key, 1) == OK
+        links.heal()
+        for node, peer in zip(nodes, (one, other), strict=True):
+            eventually(lambda peer=peer: peer.ask("EXISTS", "us", "eu") == b":2\r\n")
+            assert logins(node) == [False, False, True, True]
+            assert peer.ask("ACL", "DRYRUN", "shop", "GET", "report:1") == OK
