@@ -160,7 +160,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} reports: an automatic home has too few voters, or no region to fail over to."
+          summary: "{{ $labels.instance }} reports: a home has too few voters or no region to fail over to, or is unconfirmed after a restart."
           description: "everwrite status gives the cause and the next step (problem failover)"
       - alert: EverwriteTakeoverPending
         expr: 'everwrite_problem{problem="takeover"} == 1'

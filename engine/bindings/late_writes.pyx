@@ -26,6 +26,19 @@ def written_after(Store store not None, bytes key not None, positions):
     A string is one element with an empty name. Of a JSON document they are the outermost such values, as JSONPath and
     text. Raises ClosedError or StorageError.
     """
+    kind, elements = _elements_after(store, key, positions)
+    return _late_json(store, key, dict(elements)) if TRAITS[<int>kind].nested and elements else elements
+
+
+def removed_between(Store before not None, Store after not None, bytes key not None):
+    """The elements of a key that only `before` has, as `written_after` lists them; none if its type has changed."""
+    (kind, elements), (new_kind, kept) = _elements_after(before, key, {}), _elements_after(after, key, {})
+    names = dict(kept)
+    removed = tuple([each for each in elements if each[0] not in names]) if new_kind == kind or not kept else ()
+    return _late_json(before, key, dict(removed)) if TRAITS[<int>kind].nested and removed else removed
+
+
+cdef tuple _elements_after(Store store, bytes key, positions):
     cdef Slice name = bytes_slice(key)
     cdef Vector covered
     cdef Buffer content
@@ -43,8 +56,7 @@ def written_after(Store store not None, bytes key not None, positions):
                 status = _late_elements(store.keyspace, kind, &covered, &content)
             store.unlock()
         store._check(min(kind, status))
-        elements = decoded_content(kind, slice_bytes(buffer_slice(&content)))
-        return _late_json(store, key, dict(elements)) if TRAITS[kind].nested and elements else elements
+        return kind, decoded_content(kind, slice_bytes(buffer_slice(&content)))
     finally:
         vector_free(&covered)
         buffer_free(&content)

@@ -105,33 +105,89 @@ def test_a_region_that_has_served_without_the_scopes_reports_it(caplog):
     assert caplog.text.count("event=scopes_missed") == 1
 
 
-@pytest.mark.parametrize("declines", [True, pytest.param(False, marks=pytest.mark.soak)])
-def test_a_node_that_has_missed_a_failover_does_not_lead_with_its_late_write(declines):
-    cluster = started(1, 3, 1)
-    lost, *region, third = cluster.nodes
+def items_at(cluster, *nodes):
+    [items] = {tuple(cluster.ask(node, b"LRANGE", KEYS[0], b"0", b"-1")) for node in nodes}
+    return [*items]
+
+
+def is_refused(cluster, node):
+    replies = []
+    cluster.send(node, [[b"RPUSH", KEYS[0], b"refused"]], replies.extend)
+    cluster.wait(3)
+    return str(replies[0]).startswith("UNAVAILABLE")
+
+
+def with_late_write(*sizes):
+    """The home r0 has failed over to r1. The node that is returned has missed that, and applied a late write."""
+    cluster = started(*sizes)
+    lost, *others = cluster.nodes
     cluster.administer(lost, "moves", lambda regions: regions.mover.move(PREFIX, "r0", automatic=True))
-    cluster.wait(8)
+    cluster.wait(3)
     assert cluster.ask(lost, b"RPUSH", KEYS[0], b"first") == 1
     cluster.wait(1)
-    preferred, *others = sorted(region, key=lambda node: not node.leaders.leading)
-    for pair in product([lost, preferred], [*others, third]):
+    tainted = next((node for node in others if node.leaders.leading), others[-1])
+    others.remove(tainted)
+    for pair in product([lost, tainted], others):
         cluster.network.cut(*pair)
     assert cluster.ask(lost, b"RPUSH", KEYS[0], b"late") == 2
-    cluster.wait(20)
-    assert cluster.ask(others[0], b"LLEN", KEYS[0]) == 1
-    assert [*preferred.replica.sequence(KEYS[0])] == [b"first", b"late"]
-    leader, follower = sorted(others, key=lambda node: not node.leaders.leading)
+    cluster.wait(15)
+    assert cluster.ask(others[0], b"RPUSH", KEYS[0], b"second") == 2
+    assert [*tainted.replica.sequence(KEYS[0])] == [b"first", b"late"]
+    cluster.wait(1)
+    return cluster, tainted
+
+
+@pytest.mark.parametrize("declines", [True, False])
+def test_a_node_that_has_missed_a_failover_does_not_serve_with_its_late_write(declines):
+    cluster, tainted = with_late_write(1, 3, 1)
+    *region, third = (node for node in cluster.nodes[1:] if node is not tainted)
+    leader, follower = sorted(region, key=lambda node: not node.leaders.leading)
     leader.crash()
-    preferred.crash()
+    tainted.crash()
     for node in (follower, third):
-        cluster.network.heal(preferred, node)
-    preferred.start()
+        cluster.network.heal(tainted, node)
+    tainted.start()
+    checks = tainted.replicator.fitness.checks
     if not declines:
-        preferred.replicator.fitness.checks.clear()
-    cluster.wait(10)
-    for node in (follower, preferred):
-        assert cluster.ask(node, b"LRANGE", KEYS[0], b"0", b"-1") == [b"first"] + [b"late"] * (not declines)
-    assert not any(check() for check in preferred.replicator.fitness.checks)
+        checks, tainted.replicator.fitness.checks = checks, []
+        cluster.wait(10)
+        assert (bool(tainted.leaders.leading), is_refused(cluster, follower)) == (True, True)
+        problems = []
+        tainted.path.run(lambda: problems.extend(tainted.path.regions.fences.problems()))
+        assert "may have late writes" in str(problems)
+        tainted.replicator.fitness.checks = checks
+    cluster.wait(15)
+    assert cluster.ask(tainted, b"RPUSH", KEYS[0], b"third") == 3
+    assert items_at(cluster, follower, tainted) == [b"first", b"second", b"third"]
+    assert not any(check() for check in checks)
+
+
+@pytest.mark.parametrize("remedy", ["return", pytest.param("merge", marks=pytest.mark.soak)])
+def test_regions_with_late_writes_are_not_elected(remedy):
+    cluster, tainted = with_late_write(1, 1, 1, 1, 1)
+    former, home, *clean = (node for node in cluster.nodes if node is not tainted)
+    # The only voter without late writes that is left does not stand.
+    cluster.administer(clean[0], "drains", lambda regions: regions.drain_switch.drain("r2", "r1"))
+    cluster.wait(2)
+    home.crash()
+    clean[1].crash()
+    for pair in product([former, tainted], [home, *clean]):
+        cluster.network.heal(*pair)
+    cluster.wait(20)
+    assert is_refused(cluster, former)
+    assert {node.path.regions.homes.table.newest(PREFIX).region for node in (former, tainted)} == {"r1"}
+    if remedy == "return":
+        home.start()
+        cluster.wait(20)
+        assert items_at(cluster, former, tainted, home) == [b"first", b"second"]
+        return
+    for seal in None, False:
+        cluster.administer(
+            tainted, "moves", lambda regions, seal=seal: regions.mover.move(PREFIX, "r4", force=True, seal=seal)
+        )
+        cluster.wait(15)
+        assert is_refused(cluster, tainted) == (seal is None)
+    assert {*items_at(cluster, former, tainted, clean[0])} == {b"first", b"late", b"second", b"refused"}
 
 
 @pytest.mark.soak
@@ -165,7 +221,7 @@ def test_a_sharded_region_succeeds_an_owner_whose_log_has_reached_only_one_of_it
     if move == "takeover":
         cluster.administer(ahead, "moves", lambda regions: regions.standby.order(Transfer(0, "r0", "r1", 9)))
     elif move == "force":
-        cluster.administer(ahead, "moves", lambda regions: regions.mover.move(PREFIX, "r1", force=True, fenced=True))
+        cluster.administer(ahead, "moves", lambda regions: regions.mover.move(PREFIX, "r1", force=True))
     cluster.wait(10 if move == "election" else 4)
     assert [cluster.ask(behind[0], b"INCR", key, seconds=2) for key in keys] == expected
 

@@ -20,6 +20,7 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import LATE_MARK
 from everwrite.crdt.need import Need
 from everwrite.crdt.stability import announcement_name, encode_announcement
+from everwrite.documents import operations
 from everwrite.errors import GapError, NotAnIntegerError, Unavailable, WrongTypeError
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.log.updated_keys import logged_keys
@@ -27,11 +28,13 @@ from everwrite.replica.receiving.fences import Fences, refuse_late_states
 from everwrite.server.commands.handlers.internal import overriding
 from everwrite.server.commands.handlers.internal.overriding import Override, late_values, override_key, scratch_store
 from everwrite.server.control.database_moves.late_writes import LateWrites
+from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.replication.protocol.reports import OriginEntry
 from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
 from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import complete
+from tests.support.documents import run
 from tests.support.kinds import SAMPLES
 from tests.support.native import field_expire_at
 from tests.support.sampling import seeds
@@ -142,9 +145,9 @@ class World:
         raise AssertionError("late writes remain")
 
     def late(self, key, part=1):
-        with scratch_store(self.owner.store) as scratch:
+        with scratch_store(self.owner.store) as scratch, scratch_store(self.owner.store) as original:
             fields = dict(read_content(self.owner.store, RECORDS + key).elements)
-            return late_values(key, fields, self.move.cut, scratch)[part]
+            return late_values(key, fields, self.move.cut, scratch, original)[part]
 
 
 @pytest.fixture
@@ -240,6 +243,46 @@ def test_late_values_are_those_of_the_former_owners_history(world):
     world.settle()
     assert {key: world.late(key) for key in expected} == expected
     assert (expected[PREFIX + b"string"], expected[PREFIX + b"plain"]) == (((b"", b"3"),), ((b"", b"2"),))
+
+
+@pytest.mark.parametrize("arrival", ["log", "state"])
+def test_late_deletes_of_every_type_are_listed(world, arrival):
+    a, b, c, _ = world.regions
+    for key, kind in KEYS.items():
+        SAMPLES[kind].write(a.store, key, 1)
+    world.settle()
+    expected = {key: (read_content(a.store, key).kind, (), written_after(a.store, key, {})) for key in KEYS}
+    world.fail_over(b, [c])
+    for key in KEYS:
+        a.store.delete(key)
+    if arrival == "state":
+        world.advance_repairs(a)
+        world.replicate()
+    else:
+        world.settle()
+    assert {key: tuple(world.late(key, part) for part in (0, 1, 3)) for key in KEYS} == expected
+    assert all(removed for _, _, removed in expected.values())
+
+
+def test_late_removals_of_elements_are_listed_but_not_overwrites(world, monkeypatch):
+    a, b, c, _ = world.regions
+    fields, queue, document, large = (PREFIX + name for name in (b"map", b"sequence", b"json", b"set"))
+    a.store.map(fields).update({b"kept": b"1", b"changed": b"2", b"removed": b"3"})
+    a.store.sequence(queue).extend([b"waiting", b"popped"])
+    run(a.store, operations.put, "$", {"kept": 1, "changed": [2], "removed": {"x": 3}}, key=document)
+    a.store.set(large).add(*(b"%d" % number for number in range(100)))
+    world.settle()
+    world.fail_over(b, [c])
+    a.store.map(fields)[b"changed"] = b"late"
+    del a.store.map(fields)[b"removed"]
+    a.store.sequence(queue).pop()
+    run(a.store, operations.put, "$.changed", "late", key=document)
+    run(a.store, operations.delete, "$.removed", key=document)
+    a.store.set(large).remove(b"7")
+    monkeypatch.setattr(overriding, "KEPT_ELEMENTS_MAX", 99)
+    world.settle()
+    assert (world.late(fields, 3), [value for _, value in world.late(queue, 3)]) == (((b"removed", b"3"),), [b"popped"])
+    assert (world.late(document, 3), world.late(large, 3)) == (((b'$["removed"]', b'{"x":3}'),), None)
 
 
 def test_a_state_that_a_voter_has_acknowledged_survives_and_a_later_one_is_refused(world):
@@ -504,19 +547,51 @@ def test_a_key_of_over_a_million_elements_is_repaired(world):
     assert a.store.digest() == b.store.digest()
 
 
+def guard_of(region, leads):
+    """The guard of a node that leads all keys or none, with a function that changes that."""
+
+    def lead(leads):
+        leadership.shown = LeadersChanged(True, tenure=int(leads), leading=int(leads))
+        for watcher in leadership.tenure_watchers:
+            watcher(())
+
+    leadership = SimpleNamespace(leader_of=lambda _: "own" if leadership.shown.leading else "other", tenure_watchers=[])
+    lead(leads)
+    node = SimpleNamespace(
+        node="own", region=region.name, table=region.table, followers=[], leadership=leadership,
+        partition_of=lambda _key: 0, partition_bits=0, refresh=region.table.refresh,
+    )  # fmt: skip
+    return FenceGuard(region.store, *[node] * 3), lead
+
+
 @pytest.mark.parametrize(("leads", "has_cut"), [*product([False, True], repeat=2)])
-def test_a_leader_whose_overrides_wait_for_the_cut_does_not_wait_for_a_repair(world, leads, has_cut):
+def test_only_a_leader_that_lacks_the_cut_joins_a_tainted_state_and_then_does_not_serve(world, leads, has_cut):
     _, b, _, d = world.regions
     d.store[b"global"] = b"of a store that retires"
     cut = merge(b.store.applied, {} if has_cut else d.store.applied)
-    b.table.take(complete(b.table.begin(PREFIX, "b", 0, fenced=True), cut))
-    leadership = SimpleNamespace(leader_of=lambda _partition: "other", shown=SimpleNamespace(tenure=int(leads)))
-    node = SimpleNamespace(
-        node="own", region="b", table=b.table, followers=[], leadership=leadership,
-        partition_of=len,
-    )  # fmt: skip
-    guard = FenceGuard(b.store, *[node] * 3)
-    assert guard._must_join(PREFIX + b"string", 0) == (leads and not has_cut)
+    b.table.take(move := complete(b.table.begin(PREFIX, "b", 0, fenced=True), cut))
+    b.table.mark(move, move.fences[0], "adopted", {})
+    (guard, _), joins = guard_of(b, leads), leads and not has_cut
+    assert guard._must_join(key := PREFIX + b"string", 0) == joins
+    b.receive(d)
+    b.table.refresh()
     # The late write has come in a state, so the applied vector does not show it.
-    assert not guard.holds_horizon()
-    assert [guard.may_lead(), guard.may_lead()] == [has_cut or not leads] * 2
+    assert (guard.holds_horizon(), guard.may_lead(), b.table.home_of(key) is None) == (False, not joins, not joins)
+
+
+def test_a_leader_serves_with_late_writes_only_if_it_has_led_since_before_their_adoption(world):
+    a, b, _, _ = world.regions
+    b.table.take(move := complete(b.table.begin(PREFIX, "b", 0, fenced=True), b.store.applied))
+    guard, lead = guard_of(b, leads=True)
+    a.store[key := PREFIX + b"string"] = b"late"
+    b.receive(a)
+    b.table.mark(move, move.fences[0], "adopted", {})
+    b.table.refresh()
+    assert (guard.may_lead(), b.table.home_of(key)) == (True, None)
+    lead(False)
+    assert (guard.may_lead(), b.table.home_of(key)) == (False, None)
+    lead(True)
+    assert (b.table.home_of(key), "late writes" in b.table.obstacle([key])) == ("b", True)
+    b.table.mark(move, move.fences[0], "merged", {})
+    b.table.refresh()
+    assert (guard.may_lead(), b.table.home_of(key)) == (True, None)

@@ -179,6 +179,30 @@ def test_without_a_majority_nobody_writes_and_the_home_resumes_afterwards() -> N
     assert (world.home(), world.elections) == ("a", [])
 
 
+def test_an_isolated_home_pauses_after_a_second_and_resumes_when_it_hears_a_majority() -> None:
+    for seed in range(8):
+        world = served(seed)
+        world.run(seed / 8)
+        world.isolate(world.regions["a"])
+        world.run(world.delay_max + 1.3)
+        assert world.home() is None
+        world.heal()
+        world.run(1)
+        assert (world.home(), world.elections) == ("a", [])
+
+
+@pytest.mark.parametrize("stalled", ["home", "others"])
+def test_slow_links_and_stalls_do_not_pause_a_home(stalled: str) -> None:
+    world = served()
+    home = world.regions["a"]
+    for _ in range(20):
+        for node in world.nodes:
+            if (node in home) == (stalled == "home"):
+                node.paused_until = world.now + world.rng.uniform(0, 2 if stalled == "home" else 0.35)
+        world.run(world.rng.uniform(2.5, 3), until=lambda: not all(node.writes() for node in home))
+        assert all(node.writes() for node in home)
+
+
 def test_an_acknowledged_move_does_not_wait_for_the_old_lease() -> None:
     world = served()
     world.move("b", force=False)

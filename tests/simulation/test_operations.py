@@ -139,13 +139,13 @@ def test_a_home_move_resumes_when_its_coordinator_is_back(monkeypatch):
 
 
 def test_a_forced_home_move_resumes_without_its_coordinator(monkeypatch):
-    cluster = interrupted_move(monkeypatch, 1, 1, 3, force=True, fenced=True)
+    cluster = interrupted_move(monkeypatch, 1, 1, 3, force=True)
     cluster.wait(10.0)
     check_home(cluster, "r1")
 
 
 def test_a_forced_home_move_does_not_pass_over_a_further_region(monkeypatch):
-    cluster = interrupted_move(monkeypatch, 1, 1, 1, force=True, fenced=True)
+    cluster = interrupted_move(monkeypatch, 1, 1, 1, force=True)
     cluster.nodes[0].stop()
     cluster.nodes[-1].start()
     cluster.wait(8.0)
@@ -172,7 +172,7 @@ def test_a_home_move_does_not_resume_after_its_cancellation_or_a_later_move(monk
 @pytest.mark.soak
 def test_an_old_forced_home_move_resumes_only_with_every_node(monkeypatch):
     monkeypatch.setattr(home_moves, "INTENT_MS_MAX", 1000)
-    cluster = interrupted_move(monkeypatch, 1, 1, 3, force=True, fenced=True)
+    cluster = interrupted_move(monkeypatch, 1, 1, 3, force=True)
     cluster.wait(10.0)
     assert "all nodes must acknowledge" in listed(cluster)["home:h"].waiting_for["a retry"]
     cluster.nodes[-1].start()
@@ -315,7 +315,7 @@ def test_a_fence_and_an_erasure_name_the_lost_node_and_are_final(monkeypatch):
     cluster.do(lambda regions: regions.mover.move(b"h", "r2"))
     cluster.nodes[2].crash()
     cluster.wait(3.0)
-    cluster.do(lambda regions: regions.mover.move(b"h", "r0", force=True, fenced=True))
+    cluster.do(lambda regions: regions.mover.move(b"h", "r0", force=True))
     cluster.do(erase)
     cluster.wait(3.0)
     assert [name.partition(":")[0] for name in listed(cluster)] == ["erasure", "fence"]

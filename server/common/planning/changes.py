@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from everwrite.crdt.database_keys import DATABASES, database_prefix
 from everwrite.server.common.placement.region_paths import MESH, Topology
 from everwrite.server.common.placement.residency import NO_PLAN, ResidencyPlan
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
-from everwrite.server.common.settings.global_settings import Settings, changed
+from everwrite.server.common.settings.global_settings import Settings, changed, failover_in
 from everwrite.server.common.settings.instance_settings import Instance
-from everwrite.server.common.settings.witness_settings import NO_WITNESS
+from everwrite.server.common.settings.witness_settings import NO_WITNESS, witness_in
 
-__all__ = ["Change", "Conditions", "moved_databases"]
+__all__ = ["VOTERS_MIN", "Change", "Conditions", "electors_of", "failover_obstacle", "moved_databases"]
+
+VOTERS_MIN: Final = 3
 
 
 class Change(NamedTuple):
@@ -27,7 +29,7 @@ class Change(NamedTuple):
         drains: By region, its new stand-in, or None to end its drain.
         expel: A region that leaves the cluster.
         force: Skip the refusals that an operator may override.
-        seal: The late writes of the former homes are set aside instead of merged.
+        seal: Whether the late writes of the former homes are set aside, or merged. None: set aside if possible.
     """
 
     settings: Settings | None = None
@@ -37,22 +39,31 @@ class Change(NamedTuple):
     drains: Mapping[str, str | None] = {}
     expel: str = ""
     force: bool = False
-    seal: bool = False
+    seal: bool | None = None
 
-    def applied_to(self, state: ClusterState) -> ClusterState:
+    def moved_homes(self, state: ClusterState) -> dict[bytes, Home]:
+        """The homes that it names, also in its settings."""
+        settings = state.settings if self.settings is None else self.settings
+        return {**moved_databases(state.homes or {}, state.settings, settings), **self.homes}
+
+    def applied_to(self, state: ClusterState, now: Conditions) -> ClusterState:
         """The state after this change. `state` must have its `homes`."""
         assert state.homes is not None
         settings = state.settings if self.settings is None else self.settings
-        homes = {**state.homes, **moved_databases(state.homes, state.settings, settings), **self.homes}
-        databases = {*map(database_prefix, range(DATABASES))}
-        return state._replace(
+        moved, databases = self.moved_homes(state), {*map(database_prefix, range(DATABASES))}
+        after = state._replace(
             settings=settings if self.instance is None else changed(settings, self.instance.changes()),
             regions=[each for each in state.regions if each != self.expel],
             expelled={*state.expelled, self.expel} - {""},
-            # In a database without a home, the homes of buckets apply again.
-            homes={prefix: home for prefix, home in homes.items() if home.region or prefix not in databases},
             drained={region: to for region, to in {**state.drained, **self.drains, self.expel: None}.items() if to},
         )
+        could_elect, can_elect = (not failover_obstacle(electors_of(s, now), now.tunnelled) for s in (state, after))
+        homes = {**state.homes, **moved}
+        for prefix, home in homes.items():
+            if home.region and home.automatic is not False and (prefix in moved or could_elect != can_elect):
+                homes[prefix] = Home(home.region, can_elect or None)
+        # In a database without a home, the homes of buckets apply again.
+        return after._replace(homes={p: home for p, home in homes.items() if home.region or p not in databases})
 
 
 class Conditions(NamedTuple):
@@ -88,6 +99,22 @@ def moved_databases(homes: Mapping[bytes, Home], before: Settings, after: Settin
             # The setting that stays must not undo a later move.
             region = str(after.get(home, "")) if home in paths or not current.region else current.region
             keeps_failover = failover not in paths and current.region and region
-            automatic = current.automatic if keeps_failover else after.get(failover) == "automatic"
-            moved[database_prefix(number)] = Home(region, automatic)
+            new = current.moved(region, None) if keeps_failover else Home("").moved(region, failover_in(after, number))
+            moved[database_prefix(number)] = new
     return moved
+
+
+def electors_of(state: ClusterState, now: Conditions) -> list[str]:
+    """The regions, and any witness."""
+    witness = witness_in(state.settings, now.witness)
+    return [*state.regions, *([witness.region] if witness else ())]
+
+
+def failover_obstacle(regions: Collection[str], tunnelled: Collection[str]) -> str:
+    """Why these regions, with any witness, cannot elect a home; else empty. `tunnelled`: those behind Kafka."""
+    if len(regions) < VOTERS_MIN:
+        return (
+            f"automatic failover needs at least {VOTERS_MIN} regions, so that a majority survives the loss of one; "
+            f"there are only {', '.join(sorted(regions))}: add a witness, or choose manual failover"
+        )
+    return f"automatic failover needs direct links, but {min(tunnelled)} is reached through Kafka" if tunnelled else ""

@@ -37,7 +37,7 @@ __all__ = ["violations"]
 
 def violations(before: ClusterState, change: Change, now: Conditions) -> Iterator[str]:
     """The reasons to refuse a change that do not depend on any key, each with a way forward."""
-    after = change.applied_to(before)
+    after = change.applied_to(before, now)
     if change.expel:
         # Homes and instances of a lost region can be moved afterwards.
         yield from _expulsion_conflicts(change, before, after.regions, now)
@@ -82,7 +82,7 @@ def _of_drains(rules: EffectiveRules) -> Iterator[str]:
 
 
 def _of_homes(rules: EffectiveRules) -> Iterator[str]:
-    for prefix, (home, automatic) in rules.homes.items():
+    for prefix, (home, _) in rules.homes.items():
         if not home:
             continue
         number, start = database_number(database_of(prefix)), client_key(prefix)
@@ -93,8 +93,6 @@ def _of_homes(rules: EffectiveRules) -> Iterator[str]:
             continue  # expelled, so only a move helps
         elif home not in keys.stored_in:
             yield f"{home} may not store {name}, so it cannot be its home: first move the home, or allow {home}"
-        elif automatic and len(keys.stored_in) == 1 < len(rules.regions):
-            yield f"no second region may store {name}, which leaves no region to fail over to: choose manual failover"
         elif home in rules.state.drained:
             yield (
                 f"{home} is the home of {name.removeprefix('bucket ')}, and a drained region writes nothing: choose "

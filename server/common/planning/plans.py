@@ -95,7 +95,7 @@ class Draft:
     def __init__(self, state: ClusterState, change: Change, now: Conditions) -> None:
         self._change, self._now = change, now
         self._violations = [*violations(state, change, now)]
-        self._after = EffectiveRules(change.applied_to(state))
+        self._after = EffectiveRules(change.applied_to(state, now))
         if rules_in(state.settings) != self._after.residency == now.residency.serving:
             state = state._replace(residency=now.residency.serving)  # the withdrawn rules never took effect
         self._before = EffectiveRules(state)
@@ -173,7 +173,10 @@ class Draft:
         refusals += self._omissions()
         instance = self._change.instance
         settings = self._settings if instance is None else []
-        sealed = self._sealed_regions() if instance is not None or self._change.seal else []
+        forces_home = self._change.force and any(home.region for home in self._change.homes.values())
+        sealed = (
+            self._sealed_regions() if instance is not None or (forces_home and self._change.seal is not False) else []
+        )
         warnings += [
             f"writes that have not left {each} are set aside: see `everwrite conflicts list --unreplicated`"
             for each in sealed

@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from typing import Final
+from collections.abc import Iterator
 
 from everwrite.server.common.placement.region_paths import Topology
-from everwrite.server.common.planning.changes import Change, Conditions
+from everwrite.server.common.planning.changes import Change, Conditions, electors_of, failover_obstacle
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_settings import Value, regional_prefixes
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.common.settings.residency_settings import named_regions
 from everwrite.server.common.settings.witness_settings import WITNESS_PATH, witness_in
 
-__all__ = ["VOTERS_MIN", "failover_obstacle", "unmet_preconditions"]
-
-VOTERS_MIN: Final = 3
+__all__ = ["unmet_preconditions"]
 
 
 def unmet_preconditions(before: ClusterState, after: ClusterState, change: Change, now: Conditions) -> Iterator[str]:
     """The reasons to refuse a change whatever rules it leads to, each with a way forward."""
     yield from _of_settings(before, after)
     yield from _of_witness(before, after, now)
-    yield from _of_homes(before, after, change, now)
+    yield from _of_homes(before, change, now)
     for region, to in change.drains.items():
         yield from _of_drain(before, region, to, now)
     if (instance := change.instance) is not None and not instance.holder:
@@ -30,16 +27,6 @@ def unmet_preconditions(before: ClusterState, after: ClusterState, change: Chang
         # A paused instance must be able to resume.
         if instance.region in before.drained and former.holder and not former.moving:
             yield f"{instance.region} is drained: run `everwrite region restore {instance.region}` first"
-
-
-def failover_obstacle(regions: Collection[str], tunnelled: Collection[str]) -> str:
-    """Why these regions, with any witness, cannot elect a home; else empty. `tunnelled`: those behind Kafka."""
-    if len(regions) < VOTERS_MIN:
-        return (
-            f"automatic failover needs at least {VOTERS_MIN} regions, so that a majority survives the loss of one; "
-            f"there are only {', '.join(sorted(regions))}: add a witness, or choose manual failover"
-        )
-    return f"automatic failover needs direct links, but {min(tunnelled)} is reached through Kafka" if tunnelled else ""
 
 
 def _of_settings(before: ClusterState, after: ClusterState) -> Iterator[str]:
@@ -61,18 +48,10 @@ def _of_witness(before: ClusterState, after: ClusterState, now: Conditions) -> I
         return
     witness = witness_in(after.settings, now.witness)
     away = {*now.unreachable} & {*before.regions}
-    is_needed = any(home.automatic for home in (after.homes or {}).values())
     if witness is not None and witness.region in (*before.regions, *before.expelled):
         yield f"{WITNESS_PATH}: {witness.region} is a data region, or was one: the witness needs a name of its own"
     elif away and witness_in(before.settings, now.witness) not in (None, witness):
         yield f"while {min(away)} is unreachable, the majority needs the present witness: wait for it, or expel it"
-    elif is_needed and len(_electors(after, now)) < VOTERS_MIN <= len(_electors(before, now)):
-        yield "homes with automatic failover need the witness: first move them with `--failover manual`"
-
-
-def _electors(state: ClusterState, now: Conditions) -> list[str]:
-    witness = witness_in(state.settings, now.witness)
-    return [*state.regions, *([witness.region] if witness else ())]
 
 
 def _regions_named(path: str, value: Value) -> set[str]:
@@ -85,15 +64,15 @@ def _regions_named(path: str, value: Value) -> set[str]:
     return named_regions(path, value)
 
 
-def _of_homes(before: ClusterState, after: ClusterState, change: Change, now: Conditions) -> Iterator[str]:
+def _of_homes(before: ClusterState, change: Change, now: Conditions) -> Iterator[str]:
     former = before.homes or {}
-    for prefix, home in (after.homes or {}).items():
-        old, is_named = former.get(prefix, Home("")), prefix in change.homes
+    for prefix, home in change.moved_homes(before).items():
+        is_named = prefix in change.homes
         if is_named and home.region and home.region not in before.regions:
             yield _unknown(home.region, before)
         # A forced move keeps the voters that the home has.
-        elects = home.automatic and (not change.force if is_named else home != old)
-        if elects and (obstacle := failover_obstacle(_electors(before, now), now.tunnelled)):
+        elects = home.automatic and (not change.force if is_named else home != former.get(prefix))
+        if elects and (obstacle := failover_obstacle(electors_of(before, now), now.tunnelled)):
             yield obstacle
     between_homes = all(home.region and former.get(prefix, Home("")).region for prefix, home in change.homes.items())
     if change.seal and not (change.force and between_homes):

@@ -20,6 +20,7 @@ from everwrite.crdt.database_keys import (
 from everwrite.server.common.placement.residency import Rule, Rules, excluded
 from everwrite.server.common.settings.global_settings import (
     Settings,
+    failover_in,
     policies_in,
     regional_in,
     regional_prefixes,
@@ -37,14 +38,18 @@ DEFAULT_POLICY: Final = "lww"
 
 
 class Home(NamedTuple):
-    """The region that writes a bucket or database; empty if every region does."""
+    """The region that writes a bucket or database; empty if every region does.
+
+    `automatic`: whether it fails over by itself. None: it will wherever that is possible.
+    """
 
     region: str
-    automatic: bool = False
+    automatic: bool | None = False
 
     def moved(self, region: str, automatic: bool | None) -> Home:
-        """The home after a move. With `automatic` None, its kind of failover stays."""
-        return Home(region, bool(region) and (self.automatic if automatic is None else automatic))
+        """The home after a move. With `automatic` None, it is manual only if an operator has chosen that."""
+        stays_manual = automatic is None and self.region and self.automatic is False
+        return Home(region, automatic if region and not stays_manual else False)
 
 
 class ClusterState(NamedTuple):
@@ -232,7 +237,8 @@ class EffectiveRules:
         writers = tuple(each for each in stored_in if each in writing and readers)
         (shared, own), selected = self._limits[instance.holder], instance.alias or number
         return Range(
-            number, prefix, region, stored_id, stored_in, readers, owner, writers, automatic, instance.alias,
+            number, prefix, region, stored_id, stored_in, readers, owner, writers,
+            bool(automatic) and len(stored_in) > 1, instance.alias,
             self._policies.find(stored)[1], selected if selected in own else None, own.get(selected, shared),
         )  # fmt: skip
 
@@ -254,7 +260,7 @@ def _bucket_path(prefix: bytes) -> str:
 
 def _homes_in(settings: Settings) -> dict[bytes, Home]:
     return {
-        database_prefix(number): Home(str(home), settings.get(f"databases.{number}.failover") == "automatic")
+        database_prefix(number): Home(str(home), failover_in(settings, number))
         for number in range(1, DATABASES)
         if (home := settings.get(f"databases.{number}.home"))
     }

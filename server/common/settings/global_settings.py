@@ -46,6 +46,7 @@ __all__ = [
     "changed",
     "check",
     "differences",
+    "failover_in",
     "flat",
     "is_internal",
     "is_setting",
@@ -191,7 +192,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "the region that executes all writes of this Redis database; a change moves its home",
     ),
     ("databases", "failover"): _Kind(
-        "manual or automatic", _word("manual", "automatic"), "manual",
+        "manual or automatic", _word("manual", "automatic"), "automatic where possible",
         "`automatic`: when the database's home fails, a majority of the regions elects another; needs three regions, "
         "or two and a witness",
     ),
@@ -400,7 +401,7 @@ def check(settings: Settings, before: Settings, *, resolvers: Collection[str]) -
             raise ConfigError(f"{path} = {value!r}: must be {_kind_of(path).allowed}")
     check_limits(settings)
     for number in range(1, DATABASES):
-        if settings.get(f"databases.{number}.failover") == "automatic" and f"databases.{number}.home" not in settings:
+        if failover_in(settings, number) and f"databases.{number}.home" not in settings:
             raise ConfigError(
                 f"databases.{number}.failover = automatic needs databases.{number}.home: set or remove both"
             )
@@ -482,6 +483,11 @@ def _buckets(settings: Settings) -> dict[bytes, dict[str, Value]]:
         if section == "buckets" and prefix:
             found.setdefault(prefix.encode(), {})[setting] = value
     return found
+
+
+def failover_in(settings: Settings, number: int) -> bool | None:
+    """Whether the failover of a database's home is set to automatic; None if it is not set."""
+    return None if (value := settings.get(f"databases.{number}.failover")) is None else value == "automatic"
 
 
 def regional_in(settings: Settings) -> list[int]:

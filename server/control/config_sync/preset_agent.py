@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.errors import ConfigError, EverwriteError
+from everwrite.errors import EverwriteError
 from everwrite.server.common.settings.presets.catalog import PresetPlan, plan, select
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
 
@@ -81,7 +81,4 @@ class PresetAgent:
                 self._store.system_set(_APPLIED + name.encode(), b"\1")
                 self._written()
         elif document.leader and self._homes.table.confirmed:
-            try:
-                await self._mover.move(missing.homes[0].encode(), self._region, automatic=True)
-            except ConfigError:  # too few regions, or no direct links
-                await self._mover.move(missing.homes[0].encode(), self._region, automatic=False)
+            await self._mover.move(missing.homes[0].encode(), self._region)

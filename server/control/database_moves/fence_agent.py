@@ -115,7 +115,14 @@ class FenceAgent(Runner):
 
     def problems(self) -> list[str]:
         """The moves and repairs that this node has been unable to advance for long."""
-        return [text for began, text in self._failures.values() if trio.current_time() > began + PATIENCE_SECONDS]
+        found = [text for began, text in self._failures.values() if trio.current_time() > began + PATIENCE_SECONDS]
+        return found + [
+            f"{self._region} writes nothing to {name_of(move.prefix)}, since its leader {self._coordination.node} may "
+            "have late writes of a former home: start another replica, move the keys to another region, or repeat "
+            "their move with `--force --merge`"
+            for move in self._table.served()
+            if self._table.has_late_writes(move)
+        ]
 
     def operations(self) -> Iterator[LongOperation]:
         """One for each open fence."""
@@ -161,10 +168,10 @@ class FenceAgent(Runner):
             return
         if self._guard.repaired.get(name) != fence.cut:
             self._guard.repaired[name] = fence.cut
-            self._guard.repairing.add(name)
             late = LateWrites(self._store, self._fences, name, self.override)
             try:
                 keys = await self._early.keys_beyond(move, fence)
+                self._note_tainted(name, await trio.to_thread.run_sync(late.tainted, keys))
                 await late.repair(keys, fence.cut, self._table.stores_of(fence.region))
                 if self._table.end_fences(move, [fence]):
                     self._commit()
@@ -173,11 +180,16 @@ class FenceAgent(Runner):
             except EverwriteError:
                 self._guard.repaired.pop(name, None)
                 raise
-            self._guard.repairing.remove(name)
+            self._note_tainted(name, [])
         is_due = not self._table.has_reached(move, fence, "repaired", self._store.store_id)
         if is_due and name in self._guard.repaired and not self._homes.unmarked(move, fence, "ended", fence.region):
             self._table.mark(move, fence, "repaired", {}, self._store.store_id)
             self._commit()
+
+    def _note_tainted(self, name: tuple[bytes, int], keys: list[bytes]) -> None:
+        if name in self._guard.repaired:  # otherwise a tainted state has been joined meanwhile
+            self._guard.tainted[name] = sum(1 << each for each in {*map(self._coordination.partition_of, keys)})
+            self._homes.refresh()
 
     async def override(self, asked: Late) -> list[str]:
         """Have the owner override and keep late writes. Returns the errors of single keys. Raises `Unavailable`."""
@@ -271,7 +283,8 @@ class FenceAgent(Runner):
             left = await self._override(move, fence, late := self._late_in(states, move, fence), adopts=True)
             await self._early.merge([each for each in late.writes if each.key in left])
         for fence in move.fences:
-            self._table.mark(move, fence, "adopted", {})
+            if not self._table.has_reached(move, fence, "adopted"):
+                self._table.mark(move, fence, "adopted", {})
         self._commit()
         logger.warning(
             "%s is written by %s now, and late writes of %s are kept apart [event=home_sealed]",

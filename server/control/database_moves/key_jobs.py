@@ -166,22 +166,21 @@ class KeyJobs:
     def _list_late(self, job: ListLate) -> Done:
         late: list[LateKey] = []
         size, replayed, keys = 0, 0, _keys(self._store, job.records or database_prefix(job.database), job.start)
-        with scratch_store(self._store) as scratch:
+        with scratch_store(self._store) as scratch, scratch_store(self._store) as original:
             for index, (key, stored_kind) in enumerate(keys):
                 if index == PAGE_KEYS or size > BATCH_BYTES or replayed > SCRATCH_BYTES:
                     return Done(late=late, start=key)
                 if self._coordination.partition_of(key) not in job.partitions:
                     continue
-                applied: list[bytes] = []
                 if job.records:
                     fields = dict(read_content(self._store, key).elements)
                     replayed += sum(map(len, fields.values()))
-                    kind, elements, applied = late_values(recorded_key(key), fields, job.positions, scratch)
+                    found = LateKey(key, *late_values(recorded_key(key), fields, job.positions, scratch, original))
                 else:
-                    kind, elements = stored_kind, written_after(self._store, key, job.positions)
-                if elements or applied:
-                    late.append(LateKey(key, kind, elements, applied))
-                    size += sum(map(len, (key, *applied))) + sum(len(name) + len(value) for name, value in elements)
+                    found = LateKey(key, stored_kind, written_after(self._store, key, job.positions))
+                if found.elements or found.applied or found.removed != ():
+                    late.append(found)
+                    size += len(msgspec.msgpack.encode(found))
         return Done(late=late)
 
 

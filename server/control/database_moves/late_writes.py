@@ -49,7 +49,7 @@ class LateWrites:
             log = self._log(cut, store_id)
             await self._send_all(each for batch in log for each in self._fences.late_changes(batch, self._fence))
         deadline = trio.current_time() + ARRIVAL_SECONDS
-        while keys := await trio.to_thread.run_sync(self._tainted, keys):
+        while keys := await trio.to_thread.run_sync(self.tainted, keys):
             await self._send_all(self._states(keys))
             if self._errors or trio.current_time() > deadline:
                 break
@@ -57,7 +57,8 @@ class LateWrites:
         if keys or self._errors:
             raise refused(next(iter(self._errors), "the home's log has not replicated here"))
 
-    def _tainted(self, keys: Iterable[bytes]) -> list[bytes]:
+    def tainted(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Those of these keys that have late writes."""
         return [key for key in keys if self._fences.taint_of(key, self._fence)]
 
     def _log(self, cut: Mapping[int, int], store_id: int) -> Iterator[bytes]:

@@ -38,13 +38,17 @@ class News(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Transfer(_Request, frozen=True, tag=2):
-    """Have the region `to` serve the instance: as database `alias`, or as its own if it is `region`."""
+    """Have the region `to` serve the instance: as database `alias`, or as its own if it is `region`.
+
+    `merge`: see `Homes.merge_late_writes`.
+    """
 
     number: int
     region: str
     to: str
     alias: int = 0
     force: bool = False
+    merge: bool = False
 
     def applied_to(self, instance: Instance) -> Instance:
         """The instance once it has moved."""
@@ -131,12 +135,13 @@ class Measure(_Request, frozen=True, tag=12):
 
 
 class LateKey(msgspec.Struct, array_like=True, frozen=True):
-    """A stored key, its elements that were written late, and the `LateWrite.applied` of these writes."""
+    """A stored key, its elements that were written late, and the rest of `late_values`."""
 
     key: bytes
     kind: str
     elements: tuple[tuple[bytes, bytes], ...]
     applied: list[bytes] = []
+    removed: tuple[tuple[bytes, bytes], ...] | None = ()
 
 
 class Done(msgspec.Struct, array_like=True, frozen=True):

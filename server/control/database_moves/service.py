@@ -213,8 +213,7 @@ class Standby:
         elif order.to not in (self.region, order.region):
             raise ConfigError(f"{order.to} was expelled")
         else:
-            if await self._transfers.transfer(order):
-                notes["merged"] = True
+            await self._transfers.transfer(order)
             if order.to in self._expelled():
                 notes["expelled"] = True
             keys = None
@@ -279,6 +278,7 @@ class Standby:
                 **_shown_key(recorded_key(each.key)),
                 "type": _TYPES.get(each.kind, each.kind),
                 "elements": [_shown_element(each.kind, *element) for element in each.elements],
+                "removed": each.removed and [_shown_element(each.kind, *element) for element in each.removed],
                 "applied_keys": [*map(_shown_key, each.applied)],
             }
             for each in late

@@ -75,8 +75,8 @@ class InstanceMoves:
         self._region, self.regions, self.expelled = region, regions, expelled
         self._homes, self._table, self._drained, self._now_ms = homes, homes.table, homes.drained, now_ms
 
-    async def transfer(self, order: Transfer, *, resumes: bool = False) -> bool:
-        """Move an instance as ordered. Returns whether late writes of its new owner may take effect.
+    async def transfer(self, order: Transfer, *, resumes: bool = False) -> None:
+        """Move an instance as ordered.
 
         `resumes`: only if the instance is still paused for this order. Its clients are not checked again.
         """
@@ -84,10 +84,12 @@ class InstanceMoves:
         await self._change(Wish())
         before = self._instance(order.number, order.region)
         if resumes and not ((intent := self._intents.of(before)) and intent.order == order):
-            return False
+            return
         after = order.applied_to(before)
         # First, because the other refusals recommend --force, which can delete an expelled region's keys.
         await self._check_change(Change(instance=after, force=order.force))
+        if order.merge:
+            self._homes.merge_late_writes(before.move_prefix)
         is_known = before.moving or await self._homes.await_table(
             lambda: self._table.newest(before.move_prefix).epoch >= before.epoch, CATCH_UP_SECONDS
         )
@@ -96,7 +98,7 @@ class InstanceMoves:
         if before == after and is_known:
             # Settings that release 0.3 has stored can lack the pause of a move that names another owner.
             if (owner := self._table.newest(before.move_prefix).region) in (None, before.writer):
-                return False
+                return
             if not order.force:
                 raise ConfigError(f"{owner} writes {before} since an interrupted move: once it is up, add --force")
         if resumes:
@@ -105,7 +107,7 @@ class InstanceMoves:
                 _check_holder(before, order, await self._databases.survey())
         elif before._replace(moving=False) != after:
             await self._check(before, order)
-        merged = await self._homes.await_repair(before.move_prefix, order.to, force=order.force)
+        await self._homes.await_repair(before.move_prefix, order.to, merges=order.force and order.merge)
         if order.to in self.expelled() and before.holder and not before.moving:
             await self._clear_unused(before)
         # A higher epoch makes the compare and set of an earlier coordinator fail, and voids its move.
@@ -131,7 +133,6 @@ class InstanceMoves:
         await self._databases.survey()
         logger.warning("%s is served by %s now [event=instance_moved]", after, after.writer)
         await self._clear_copy(before)
-        return merged
 
     async def _finish(self, move: Move, paused: Instance, after: Instance) -> EverwriteError | None:
         if not await self._homes.await_table(lambda: not self._table.lacks_adoption(move), CATCH_UP_SECONDS):

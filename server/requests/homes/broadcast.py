@@ -66,12 +66,12 @@ class Broadcast:
         """The nodes through which a region can be asked now."""
         return [self.node] if region == self.region else self.regions().get(region, ())
 
-    async def ask(self, region: str, topic: int, payload: bytes, seconds: float) -> Answers | None:
-        """Ask all nodes of a region, which may be this one. None if no relay answers within `seconds`."""
-        now = trio.current_time()
-        request = Request(
-            self._call, HOME_BROADCAST, msgspec.msgpack.encode(_Envelope(topic, payload)), _ANSWERS.decode
-        )
+    async def ask(
+        self, region: str, topic: int, payload: bytes, seconds: float, *, one: bool = False
+    ) -> Answers | None:
+        """Ask all nodes of a region, which may be this one, or only `one`. None if none answers within `seconds`."""
+        now, envelope = trio.current_time(), _Envelope(topic, payload, relayed=one)
+        request = Request(self._call, HOME_BROADCAST, msgspec.msgpack.encode(envelope), _ANSWERS.decode)
         strategy = Hedged(self.relays(region), [Hedge(now + seconds / 3)])
         return (await call_peers(request, strategy, now + seconds)).first
 

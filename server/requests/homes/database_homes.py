@@ -28,7 +28,8 @@ async def move_databases(homes: Homes, mover: Mover, before: Settings, after: Se
         path = f"databases.{number}.home"
         path = path if before.get(path) != after.get(path) else f"databases.{number}.failover"
         # After a forced move the setting can follow while the old home is still down.
-        if (current.region or "", bool(current.voters)) == (region, automatic) and current.cut is not None:
+        has_failover = bool(current.voters) == automatic if automatic is not None else not current.manual
+        if (current.region or "") == region and has_failover and current.cut is not None:
             continue
         try:
             await mover.move(prefix, region, automatic=automatic, planned=True)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.homes.generations import Generations
     from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.moves import Move
     from everwrite.server.requests.quorum.coordinator import Coordination
 
 __all__ = ["FenceGuard"]
@@ -28,7 +29,7 @@ class FenceGuard:
 
     Attributes:
         repaired: By fence, the cut behind which `FenceAgent` has looked for late writes. A later move can lower it.
-        repairing: The fences whose repair has begun and not ended.
+        tainted: By fence, the partitions in which it has found late writes, as a mask.
     """
 
     def __init__(self, store: Database, coordination: Coordination, homes: Homes, generations: Generations) -> None:
@@ -36,30 +37,48 @@ class FenceGuard:
         self._coordination, self._generations = coordination, generations
         self.fences = Fences(store, self._must_join, self._is_beyond_owner)
         self.repaired: dict[tuple[bytes, int], dict[int, int]] = {}
-        self.repairing: set[tuple[bytes, int]] = set()
+        self.tainted: dict[tuple[bytes, int], int] = {}
+        # By fence, the partitions that this node has led since before the adoption. Their late writes precede the
+        # owner's first write, so they are a part of its history.
+        self._adopting: dict[tuple[bytes, int], int] = {}
         self._guards: object = None
-        self._declines = False
         homes.followers.append(self._enforce)
+        coordination.leadership.tenure_watchers.append(self._leaders_changed)
         self._enforce()
+        self._table.late_checks.append(lambda move, led: bool(self._suspect(move) & (self._held() if led else -1)))
+        homes.refresh()
 
     def holds_horizon(self) -> bool:
         """Whether garbage collection has to wait, since a late write behind the horizon could not be told apart."""
         return has_passed_fence(self._store)
 
     def may_lead(self) -> bool:
-        """False while this node may have late writes to keys that its region owns: at a leader they would take effect.
+        """False while this node may have late writes to keys that its region owns: as a leader it would not serve."""
+        return not any(self._suspect(m) for m in self._table.known() if self._table.writer_of(m) == self._region)
 
-        A leader from before that stays. A node that is elected although it declines goes on declining, and hands over.
-        """
-        # The applied vector does not show the late writes of a state that `_must_join` has admitted.
-        is_suspect = self._declines or (not self._coordination.leadership.shown.tenure and self.holds_horizon())
-        self._declines = is_suspect and self._awaits_repair()
-        return not self._declines
+    def _suspect(self, move: Move) -> int:
+        """The partitions in which this node may have late writes that the owner's history lacks."""
+        table, shown, found = self._table, self._coordination.leadership.shown, 0
+        for fence in table.open_fences(move):
+            name, every = (move.prefix, fence.epoch), (1 << (1 << self._coordination.partition_bits)) - 1
+            if not table.has_reached(move, fence, "adopted"):
+                if table.writer_of(move) == self._region and move.cut is not None and not table.lacks_cut(move):
+                    self._adopting[name] = shown.leading if shown.leased else every
+            elif not (
+                table.has_reached(move, fence, "merged") or (not shown.leased and table.has_adopted(move, fence))
+            ):
+                found |= self.tainted.get(name, -self.holds_horizon()) & every & ~self._adopting.get(name, 0)
+        return found
 
-    def _awaits_repair(self) -> bool:
-        owned = (move for move in self._table.known() if self._table.writer_of(move) == self._region)
-        fences = {(move.prefix, fence.epoch) for move in owned for fence in self._table.open_fences(move)}
-        return not fences <= self.repaired.keys() - self.repairing
+    def _held(self) -> int:
+        """The partitions whose commands may run here."""
+        shown = self._coordination.leadership.shown
+        return shown.tenure if shown.leased else -1
+
+    def _leaders_changed(self, _tenures: object) -> None:
+        self._adopting = {name: mask & self._held() for name, mask in self._adopting.items()}
+        if self._table.guards:
+            self._homes.refresh()
 
     async def check_replica(self, key: bytes, seconds: float) -> None:
         """Raise `Unavailable` unless this node's state of a key is in the owner's history within half of `seconds`."""
@@ -96,15 +115,19 @@ class FenceGuard:
         """Whether this node cannot wait for the repair of a state, because that or a quorum is waiting for it."""
         (move,) = self._table.moves_of([recorded_key(key)])
         if move is None:
-            must = True
-        elif (owner := self._table.writer_of(move)) == self._region:
-            leader = self._coordination.leadership.leader_of(self._coordination.partition_of(key))
-            must = leader == self._coordination.node or origin >> 16 in self._table.stores_of(owner)
-            # Its own overrides wait for the cut, which a survey may report as applied only once it has all states.
-            must = must or (bool(self._coordination.leadership.shown.tenure) and self._table.lacks_cut(move))
-            self._declines |= must and leader != self._coordination.node  # also if it leads other partitions
-        else:
+            return True
+        node, partition = self._coordination.node, self._coordination.partition_of(key)
+        if (owner := self._table.writer_of(move)) != self._region:
             must = any(fence.region == self._region for fence in move.fences)
-        if must:
-            self.repaired.clear()
+        elif self._coordination.leadership.leader_of(partition) == node:
+            # A leader that serves can repair the sender instead.
+            must = self._table.home_of(key) is not None
+        else:
+            # Its own overrides wait for the cut, which a survey may report as applied only once it has all states.
+            awaits_cut = bool(self._coordination.leadership.shown.tenure) and self._table.lacks_cut(move)
+            must = awaits_cut or origin >> 16 in self._table.stores_of(owner)
+        for name in ((move.prefix, fence.epoch) for fence in move.fences if must):
+            self.repaired.pop(name, None)
+            self.tainted[name] = self.tainted.get(name, -1) | 1 << partition
+            self._adopting[name] = self._adopting.get(name, 0) & ~(1 << partition)
         return must

@@ -33,7 +33,7 @@ from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes, missing_positions, stable_positions
-from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, database_with, is_of_instance
+from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, is_of_instance
 
 __all__ = ["ARRIVING", "HERE", "HomeTable", "Layout", "Stage"]
 
@@ -45,15 +45,20 @@ ARRIVING: Final = 2
 
 T = TypeVar("T")
 # A fence is adopted and closed as a whole. In between each fenced store ends it, and each store is repaired.
-Stage = Literal["adopted", "ended", "repaired", "closed"]
+# Once it is "merged", leaders may serve with its late writes.
+Stage = Literal["adopted", "ended", "repaired", "closed", "merged"]
 _NEVER: Final = (1 << 64) - 1
 
 
 class Layout(NamedTuple):
-    """What the configuration says: each instance with its stored prefixes, and the prefixes that nobody may write."""
+    """What the configuration says: the stored prefixes of each instance, and those that nobody may write.
+
+    `manual`: the databases whose `failover` is set to that.
+    """
 
     instances: Mapping[Instance, Sequence[bytes]] = {}
     paused: Collection[bytes] = ()
+    manual: Collection[bytes] = ()
 
 
 class HomeTable:
@@ -85,6 +90,8 @@ class HomeTable:
         self._buckets = self._lapsed = Buckets({})
         # By prefix: the move that this node has a lease for, and its end. They apply from the next `refresh`.
         self.leases: dict[bytes, tuple[Order, float]] = {}
+        # The prefixes whose writes pause despite a lease, because no majority of their voters is heard.
+        self.unheard: set[bytes] = set()
         # False on a node that executes no writes.
         self.needs_leases = True
         # The prefixes that are written here under a lease, and the end of the first of these leases.
@@ -92,16 +99,20 @@ class HomeTable:
         self.expires_at = math.inf
         self._automatic: list[Move] = []
         # False while the node may have missed a move. It then owns only the `forced` prefixes and, once it has given
-        # up waiting, buckets and instances.
+        # up waiting, regional instances.
         self.confirmed = True
-        self.buckets_resumed = False
+        self.instances_resumed = False
         self.forced: set[bytes] = set()
+        # By prefix: the last move whose first step this process has stored.
+        self.begun: dict[bytes, tuple[int, int]] = {}
         # By prefix the number of its home; above HERE it isn't for this region to write such keys now.
         self.numbers: dict[bytes, int] = {}
         # The open fences by stored prefix.
         self.guards: dict[bytes, list[Guard]] = {}
         # By store id, the region and name of peers whose logs have yet to tell them.
         self.greeted: dict[int, tuple[str, str]] = {}
+        # They answer `has_late_writes`.
+        self.late_checks: list[Callable[[Move, bool], bool]] = []
         self.lay_out(Layout())
         self.refresh()
 
@@ -153,6 +164,8 @@ class HomeTable:
         keys = list(keys)
         homes = [move for move in self.moves_of(keys) if move]
         paused = tuple(self.layout.paused)
+        if any(map(self.has_late_writes, homes)):
+            return "the leader of the key may have late writes of a former home (see `everwrite status`)"
         if any(key.startswith(paused) for key in keys) or any(is_of_instance(move.prefix) for move in homes):
             return "the database is being moved or changing its scope, or this node has just started"
         if any(move.region == self.region and self._lacks_lease(move) for move in homes):
@@ -160,7 +173,7 @@ class HomeTable:
         if any(map(self._is_unconfirmed, homes)):
             return (
                 f"{self.region} has restarted, and too few regions have confirmed that it is still the home of the "
-                "key (`everwrite home move --force` overrides this)"
+                "key (see `everwrite status`)"
             )
         return f"{self.region} is becoming the home of the key, but still lacks writes from other regions"
 
@@ -175,11 +188,16 @@ class HomeTable:
         region = move.region or ""
         return self.drained().get(region, region) if move.is_at_own_region else region
 
+    def is_manual(self, move: Move) -> bool:
+        """Whether an operator has chosen manual failover. Moves of release 0.6 do not record that."""
+        return move.manual or (move.prefix in self.layout.manual and not move.next_voters)
+
     def begin(self, prefix: bytes, region: str | None, timestamp: int, *, fenced: bool) -> Move:
         """The next move of a prefix, unfinished. `fenced`: keep the current owner's late writes apart."""
         before = self.newest(prefix)
         fences = [msgspec.structs.replace(each, ends=self._ends_of(before, each)) for each in self.open_fences(before)]
-        writer = self.writer_of(before)
+        # A new row takes its keys from the row around it.
+        writer = self.writer_of((self.moves_of([prefix])[0] if before.region is None else None) or before)
         move = begin(before, region, timestamp, self._store.store_id, fences, writer, fenced=fenced)
         if fenced and before.region and before.region != writer:
             # A region that was drained by force may be writing beside its stand-in. Fences are named by their epochs.
@@ -251,9 +269,9 @@ class HomeTable:
         # Without `last_writer`, a move was stored by release 0.3 and has lost its fences.
         return [move for move in moves if move.region and move.last_writer and not self.open_fences(move)]
 
-    def awaits_confirmation(self) -> bool:
-        """Whether writes of some prefix wait for the table to be confirmed."""
-        return not self.confirmed and any(map(self._is_unconfirmed, self._rows().values()))
+    def unconfirmed(self) -> list[Move]:
+        """The moves whose writes wait for the table to be confirmed."""
+        return [] if self.confirmed else [*filter(self._is_unconfirmed, self._rows().values())]
 
     def awaited(self) -> list[Mapping[int, int]]:
         """What has to be applied before this region may write keys whose home it is to be, of each prefix."""
@@ -310,6 +328,15 @@ class HomeTable:
         stored = self._store.system_get(_mark_name(move, fence, stage, store_id))
         return stored is not None and not lack_of(self._store.applied, msgspec.msgpack.decode(stored))
 
+    def has_late_writes(self, move: Move, *, led: bool = True) -> bool:
+        """Whether this node may have late writes to the keys of a move: those that are `led` by it, or any."""
+        return any(check(move, led) for check in self.late_checks)
+
+    def has_adopted(self, move: Move, fence: Fence) -> bool:
+        """Whether this store has adopted a fence for its region."""
+        written = self._store.system_write(_mark_name(move, fence, "adopted", 0))
+        return written is not None and written[0] >> 16 == self._store.store_id
+
     def _marked_at(self, move: Move, fence: Fence, stage: Stage, store_id: int) -> int:
         written = self._store.system_write(_mark_name(move, fence, stage, store_id))
         return written[1] if written else 0
@@ -357,6 +384,8 @@ class HomeTable:
         name = kind + b"%012x/" % self._store.store_id + what
         if self._store.system_get(name) != (entry := msgspec.msgpack.encode(move)):
             self._store.system_set(name, entry)
+        if move.cut is None:
+            self.begun[move.prefix] = move.order[:2]
         self.refresh()
 
     def learn(self, moves: Iterable[Move]) -> None:
@@ -438,7 +467,9 @@ class HomeTable:
         region = self.writer_of(move) or stand_in
         if region and region != self.region:
             return self._names.index(region, ARRIVING + 1)
-        waits = self.lacks_adoption(move) or self._own_fences(move, self.open_fences(move))
+        waits = (
+            self.has_late_writes(move) or self.lacks_adoption(move) or self._own_fences(move, self.open_fences(move))
+        )
         return HERE if self._has_taken_over(move) and not waits else ARRIVING
 
     def _is_moving(self, move: Move) -> bool:
@@ -452,7 +483,7 @@ class HomeTable:
         return self._has_arrived(move) and not (self._is_unconfirmed(move) or self._lacks_lease(move))
 
     def _lacks_lease(self, move: Move) -> bool:
-        return bool(move.voters) and self.needs_leases and not self.holds_lease(move)
+        return bool(move.voters) and self.needs_leases and (move.prefix in self.unheard or not self.holds_lease(move))
 
     def _has_arrived(self, move: Move) -> bool:
         return move.cut is not None and lack_of_writes(self._store, move.cut) is None
@@ -461,13 +492,13 @@ class HomeTable:
         # The voters of an automatic move tell of newer ones when they refuse its lease.
         if self.confirmed or move.region != self.region or move.voters or move.prefix in self.forced:
             return False
-        return not (self.buckets_resumed and database_with(move.prefix) is None)
+        return not (self.instances_resumed and is_of_instance(move.prefix))
 
 
 def _mark_name(move: Move, fence: Fence, stage: Stage, store_id: int) -> bytes:
     return b"fence/%s/%016x/%012x/" % (stage.encode(), fence.epoch, store_id) + move.prefix
 
 
-def _rank(move: Move) -> tuple[Order, int, bool, bool]:
-    # The copy of a move that release 0.3 has stored lacks its fences and last writer, and that of 0.4 its intent.
-    return move.order, len(move.fences), bool(move.last_writer), move.intent is not None
+def _rank(move: Move) -> tuple[Order, int, bool, bool, bool]:
+    # Earlier releases drop fields from their copies of a move.
+    return move.order, len(move.fences), bool(move.last_writer), move.intent is not None, move.manual

@@ -5,7 +5,6 @@ forwarding.py routes writes by it. mover.py and drain_switch.py change it.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -33,8 +32,6 @@ if TYPE_CHECKING:
     from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["LOOK_SOON_SECONDS", "MOVE_SECONDS", "POSITIONS_DECODER", "UNDO_SECONDS", "Homes", "Moving", "refused"]
-
-logger = logging.getLogger("everwrite.homes")
 
 # How often is looked for what others have written down of moves, and while writes wait for one.
 LOOK_SECONDS: Final = 1.0
@@ -190,7 +187,7 @@ class Homes:
         """The homes of buckets and databases by stored prefix, for the effective rules."""
         self.refresh()
         return {
-            move.prefix: Home(move.region, bool(move.next_voters))
+            move.prefix: Home(move.region, False if self.table.is_manual(move) else bool(move.next_voters) or None)
             for move, _ in self.table.moves()
             if move.region is not None
         }
@@ -219,11 +216,11 @@ class Homes:
             node for at, node in stores if self.table.has_reached(move, fence, stage, at)
         }
 
-    async def await_repair(self, prefix: bytes, region: str, *, every_node: bool = False, force: bool = False) -> bool:
+    async def await_repair(self, prefix: bytes, region: str, *, every_node: bool = False, merges: bool = False) -> None:
         """Wait until the nodes of a region have no late writes; with an empty one, of any. Raises `Unavailable`.
 
-        Unless `every_node` counts, a minority may be down: it stays fenced. With `force` the region may stay unrepaired
-        if it has the only reachable copy of the keys; the result is True then.
+        Unless `every_node` counts, a minority may be down: it stays fenced. If it `merges`, the region may stay
+        unrepaired if it has the only reachable copy of the keys.
         """
 
         def fenced() -> dict[str, set[str]]:
@@ -238,16 +235,25 @@ class Homes:
 
         owner = self.table.writer_of(self.table.newest(prefix))
         if await self.await_table(lambda: not fenced(), MOVE_SECONDS * (fenced().keys() <= self.reachable().keys())):
-            return False
+            return
         name, nodes = min(fenced().items())
         others = sorted(self.reachable().keys() - {name, *self.table.drained()})
-        if force and not others:
-            logger.warning("late writes of %s to %s take effect [event=late_writes_merged]", name, name_of(prefix))
-            return True
+        if merges and not others:
+            return
         remedy = "wait until it is up and repaired"
         if owner not in self.reachable():
-            remedy = f"wait for {owner}, or " + (f"move the keys to {others[0]} first" if others else "add --force")
+            remedy = f"wait for {owner}, or " + (
+                f"move the keys to {others[0]} first" if others else "add --force --merge"
+            )
         raise refused(f"{name}/{min(nodes)} may still have late writes to {name_of(prefix)}: {remedy}")
+
+    def merge_late_writes(self, prefix: bytes) -> None:
+        """Let a leader serve although it has late writes behind the open fences of a prefix. They then take effect."""
+        move = self.table.newest(prefix)
+        for fence in self.table.open_fences(move):
+            self.table.mark(move, fence, "merged", {})
+        self._store.commit()
+        self.apply_stored()
 
     def peer_greeted(self, hello: Hello) -> None:
         """Fence a peer's store before its log arrives."""

@@ -13,7 +13,7 @@ import trio
 
 from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
-from everwrite.server.common.planning.preconditions import VOTERS_MIN, failover_obstacle
+from everwrite.server.common.planning.changes import VOTERS_MIN, failover_obstacle
 from everwrite.server.common.settings.global_config import WITNESS_NODE, is_witness, region_of, voter
 from everwrite.server.common.util.cadence import beat_after, next_poll
 from everwrite.server.replication.protocol.wire.request_kinds import HOME_BROADCAST
@@ -28,13 +28,14 @@ from everwrite.server.requests.homes.lease_holder import (
     Standing,
     with_next_voters,
 )
-from everwrite.server.requests.homes.moves import Move, name_of
+from everwrite.server.requests.homes.moves import Move, is_of_instance, move_command, name_of
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.move_sync import MoveSync
+    from everwrite.server.requests.homes.mover import Mover
     from everwrite.server.requests.rpc.witness_link import WitnessLink
 
 __all__ = ["LeaseAgent"]
@@ -66,6 +67,7 @@ class LeaseAgent:
         faults: Callable[[str], int],
     ) -> None:
         self._witness, self._faults = witness, faults
+        self._mover: Mover | None = None
         self._store, self._homes, self._broadcast, self._sync = store, homes, broadcast, sync
         self._stores, self._data_nodes, self._living, self._tunnelled = stores, data_nodes, living, tunnelled
         self._grantor = HomeGrantor(store, homes.table, trio.current_time(), homes.apply_stored)
@@ -81,6 +83,10 @@ class LeaseAgent:
         homes.table.needs_leases = stores
         homes.refresh()
         broadcast.handlers[LEASES] = self._vote
+
+    def follow_voters_with(self, mover: Mover) -> None:
+        """From now on, turn automatic failover on wherever it is possible and not declined, and off elsewhere."""
+        self._mover = mover
 
     async def run(self) -> None:
         """Renew leases and stand for election, until cancelled."""
@@ -101,25 +107,34 @@ class LeaseAgent:
 
         Raises `ConfigError` if they are too few or lack direct links, and `Unavailable` unless all their nodes answer.
         """
-        electors = [*map(region_of, self._electors(prefix))]
-        # No plan precedes a change of the voters that follows the regions.
-        if obstacle := failover_obstacle(electors, [*filter(self._tunnelled, self._broadcast.regions())]):
+        if obstacle := self._obstacle(prefix):
             raise ConfigError(obstacle)
+        await self._fetch_moves()
+        return self._voters(prefix)
+
+    def _obstacle(self, prefix: bytes) -> str:
+        electors = [*map(region_of, self._electors(prefix))]
+        if obstacle := failover_obstacle(electors, [*filter(self._tunnelled, self._broadcast.regions())]):
+            return obstacle
         if len(self._allowed(prefix)) < 2:
-            raise ConfigError(f"no second region may store {name_of(prefix)}: allow one, or choose manual failover")
+            return f"no second region may store {name_of(prefix)}: allow one, or choose manual failover"
+        return ""
+
+    async def _fetch_moves(self) -> None:
         # The witness need not answer: it never writes, and a candidate stores its candidacy before any voter does.
         for region in self._regions():
             answers = await self._sync.fetch(region)
             if answers is None or answers.silent:
                 who = f"region {region}" if answers is None else f"{region}/{answers.silent[0]}"
                 raise Unavailable(f"all nodes must acknowledge the move, but {who} is unreachable", required=1, alive=0)
-        return self._voters(prefix)
 
     def _allowed(self, prefix: bytes) -> list[str]:
         return [region for region in self._regions() if self._homes.table.residency.keeps(region, prefix)]
 
     def _voters(self, prefix: bytes) -> tuple[str, ...]:
         """The regions that store a prefix. Two of them need a third voter, which gets no keys."""
+        if self._obstacle(prefix):
+            return ()
         allowed = self._allowed(prefix)
         others = [region for region in self._electors(prefix) if region not in allowed]
         return tuple(sorted([*allowed, *others][: max(len(allowed), VOTERS_MIN)]))
@@ -127,19 +142,23 @@ class LeaseAgent:
     def problems(self) -> list[str]:
         """The automatic homes that the loss of one region would leave without a majority of voters or a successor."""
         stale, found = self._grantor.stale() | (self._witness.stale if self._witness.is_up else {}), []
-        for move in self._homes.table.automatic():
+        table, reachable = self._homes.table, {self._broadcast.region, *self._standing().reachable}
+        for move in table.automatic():
+            is_outvoted = 2 * len(reachable.intersection(move.voters)) <= len(move.voters)
+            if self._stores and move.region == table.region and is_outvoted and not table.holds_lease(move):
+                found.append(
+                    f"{move.region} reaches no majority of the voters, and writes nothing to {name_of(move.prefix)}. "
+                    f"If they are gone, run `{move_command(move.prefix, move.region)} --force --failover manual`"
+                )
             regions = self._electors(move.prefix)
             left = [name for name in move.voters if name in regions]
             if 2 * (len(left) - 1) > len(move.voters):
                 if cause := self._without_successor(move) or _staleness(stale.get(move.prefix)):
                     found.append(f"the home of {name_of(move.prefix)} cannot fail over: {cause}")
                 continue
-            if 2 * len(left) <= len(move.voters):
-                remedy = "run `everwrite home move` for it"
-            elif len(regions) < VOTERS_MIN:
-                remedy = "add a region or a witness, or choose manual failover"
-            else:
-                remedy = "new regions vote once all nodes are reachable over direct links"
+            remedy = "its voters change once all nodes are reachable"
+            if 2 * len(left) <= len(move.voters) or not self._mover:
+                remedy = f"run `{move_command(move.prefix, move.region or '')}`"
             found.append(
                 f"the home of {name_of(move.prefix)} cannot fail over, with {plural(len(left), 'voting region')} "
                 f"left: {remedy}"
@@ -148,8 +167,7 @@ class LeaseAgent:
 
     def _without_successor(self, move: Move) -> str:
         """Why no other region would stand for election; empty if one would."""
-        others = [region for region in self._allowed(move.prefix) if region != move.region]
-        if not others:
+        if not (others := [region for region in self._allowed(move.prefix) if region != move.region]):
             return "no other region may store it"
         if not (serving := [region for region in others if region not in self._homes.table.drained()]):
             return (
@@ -166,25 +184,41 @@ class LeaseAgent:
             await next_poll(VOTERS_SECONDS)
             if not (outdated := self._outdated()):
                 continue
-            # By then a poll that was won among earlier voters has become a candidacy, which `electorate` learns.
+            # By then a poll that was won among earlier voters has become a candidacy, which `_fetch_moves` learns.
             await trio.sleep(ROUND_SECONDS + TICK_SECONDS)
             for move in outdated:
-                with suppress(EverwriteError, msgspec.MsgspecError):  # `problems` reports it
-                    regions = await self.electorate(move.prefix)
+                with suppress(EverwriteError, msgspec.MsgspecError):  # it is retried
+                    await self._fetch_moves()
                     if move in self._outdated():
-                        self._grantor.adopt(changed := with_next_voters(move, regions, self._store.store_id))
-                        logger.info(
-                            "the voters on the home of %s are now %s [event=home_voters]",
-                            name_of(move.prefix), ", ".join(changed.voters),
-                        )  # fmt: skip
+                        await self._change_voters(move, self._voters(move.prefix))
+
+    async def _change_voters(self, move: Move, voters: tuple[str, ...]) -> None:
+        if move.voters and voters:
+            self._grantor.adopt(changed := with_next_voters(move, voters, self._store.store_id))
+            voters = changed.voters
+        else:
+            assert self._mover is not None
+            await self._mover.set_voters(move, voters)
+        logger.info(
+            "the voters on the home of %s are now %s [event=home_voters]",
+            name_of(move.prefix), ", ".join(voters) or "none",
+        )  # fmt: skip
 
     def _outdated(self) -> list[Move]:
-        """The moves under whose lease this node writes, and whose voters are for it to change."""
+        """The moves under which this node writes, and whose voters are for it to change."""
         table = self._homes.table
-        if not table.automatic() or self._standing().rank:
+        own = (move for move in table.served() if move.region == table.region and not is_of_instance(move.prefix))
+        outdated = [move for move in own if not table.is_manual(move) and move.voters != self._voters(move.prefix)]
+        if not outdated or (standing := self._standing()).rank:
             return []
-        automatic = (move for move in table.served() if move.voters and not table.lacks_adoption(move))
-        return [move for move in automatic if move.voters != self._voters(move.prefix)]
+
+        def is_due(move: Move) -> bool:
+            if (voters := self._voters(move.prefix)) and move.voters:
+                return True
+            # A witness that has never answered would only make the home depend on the other region.
+            return self._mover is not None and {*voters} <= {*standing.reachable}
+
+        return [move for move in outdated if is_due(move) and not table.lacks_adoption(move)]
 
     def _regions(self) -> list[str]:
         return sorted({self._broadcast.region, *self._broadcast.regions()})
@@ -209,10 +243,10 @@ class LeaseAgent:
         eligible = region not in self._homes.table.drained()
         return Standing(reachable, eligible, living.index(node))
 
-    async def _collect(self, region: str, payload: bytes) -> dict[str, bytes] | None:
+    async def _collect(self, sent: Round, region: str, payload: bytes) -> dict[str, bytes] | None:
         """The encoded votes of a region, by node; None if it does not answer."""
         if not is_witness(region):
-            answers = await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS)
+            answers = await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS, one=sent.is_probe)
             return None if answers is None else answers.by_node
         if not (self._witness.is_up and self._witness.voter == region):
             return None
@@ -220,7 +254,7 @@ class LeaseAgent:
         return None if vote is None else {WITNESS_NODE: vote}
 
     async def _ask(self, sent: Round, region: str, payload: bytes) -> None:
-        if (answers := await self._collect(region, payload)) is None:
+        if (answers := await self._collect(sent, region, payload)) is None:
             return
         try:
             votes = {node: msgspec.msgpack.decode(data, type=HomeVote) for node, data in answers.items()}
@@ -240,7 +274,7 @@ def _staleness(region: str | None) -> str:
         return ""
     return (
         f"{region} is not known to be within {LAG_SECONDS_MAX:g} s of the home's writes. Restore its link, and let it "
-        f"catch up. If the home is gone for good, run `everwrite home move` to {region} with `--force --seal`, which "
+        f"catch up. If the home is gone for good, run `everwrite home move` to {region} with `--force`, which "
         "sets aside the writes that it lacks"
     )
 

@@ -5,7 +5,8 @@ Invariants:
   every node has acknowledged.
 - A voter grants only the newest move that it knows, and has stored that move and the promise before it answers.
 - Where a voter lacks the keys, only a region that the home has reported to be in sync wins a poll or a candidacy.
-- A restart extends a stored promise by a full lease. Without a stored promise, the voter grants nothing for as long.
+- A restart extends a stored promise by a full lease. Without a stored promise, the voter grants nothing for as long,
+  except an acknowledged move that began after the start.
 """
 
 from __future__ import annotations
@@ -146,7 +147,10 @@ class HomeGrantor:
         return True
 
     def _may_follow(self, promised: Move | None, move: Move) -> bool:
-        return promised is not None and (promised.region == move.region or move.acknowledged)
+        if promised is None:
+            # A promise from before the start cannot be for a later move than one that began afterwards.
+            return move.acknowledged and self._table.begun.get(move.prefix) == move.order[:2]
+        return promised.region == move.region or move.acknowledged
 
     def _promise_of(self, prefix: bytes) -> _Promise:
         if prefix not in self._promises:

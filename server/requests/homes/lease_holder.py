@@ -30,6 +30,9 @@ __all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing", "
 HELD_SECONDS: Final = 0.9 * LEASE_SECONDS
 RENEW_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 0.25
+# An isolated home pauses long before its lease ends, since its writes would be set aside. Probes tell it in time.
+SILENCE_SECONDS: Final = 1.0
+PROBE_SECONDS: Final = 0.5
 ROUND_SECONDS: Final = 2.0
 # After a partition heals, the home gets this long to renew before others stand for election.
 SETTLE_SECONDS: Final = 2.0
@@ -60,6 +63,11 @@ class Round:
     agreed: defaultdict[bytes, set[str]] = field(default_factory=lambda: defaultdict(set))
     applied: dict[int, int] = field(default_factory=dict)
 
+    @property
+    def is_probe(self) -> bool:
+        """Whether it asks for nothing, so that one node of each region is enough."""
+        return not (self.request.wanted or self.request.polled)
+
 
 class HomeHolder:
     """Keeps `table.leases`, on the table's clock. `timestamp()` gives a new timestamp of the store.
@@ -86,11 +94,18 @@ class HomeHolder:
         self._lacks: dict[bytes, tuple[object, float]] = {}
         # By region, when the first of its unanswered rounds was sent.
         self._unanswered: dict[str, float] = {}
+        # By region, when it last answered, plus the time for which this node has stalled since.
+        self._heard_at: dict[str, float] = {}
+        self._ticked_at = self._probed_at = -math.inf
         # While there are `_successors`.
         self._meter: SyncMeter | None = None
 
     def tick(self, now: float, standing: Standing) -> Round | None:
         """The round to send now, if any. Call it every TICK_SECONDS, and after the table has changed."""
+        if (stalled := now - self._ticked_at - TICK_SECONDS) > 0:
+            self._heard_at = {region: min(now, at + stalled) for region, at in self._heard_at.items()}
+        self._ticked_at = now
+        self._review_silence(now)
         request, probed = HomeLeaseRequest([], []), list[Move]()
         self._unanswered = {region: at for region, at in self._unanswered.items() if region in standing.reachable}
         heard = [region for region in standing.reachable if now < self._unanswered.get(region, now) + ROUND_SECONDS]
@@ -115,12 +130,25 @@ class HomeHolder:
         is_settled = not probed and request.in_sync.keys() == successors and all(map(self._table.holds_lease, moves))
         interval = RENEW_SECONDS if is_settled else TICK_SECONDS
         if request == self._last.request and now < self._last.sent_at + interval - TICK_SECONDS / 2:
-            return None
+            return self._probe(now)
         self._last = Round(now, request, sorted({region for move in moves for region in move.voters}))
         self._unanswered = dict.fromkeys(self._last.regions, now) | self._unanswered
         if self._meter:
             self._meter.sample(now, self._written())
         return self._last
+
+    def _probe(self, now: float) -> Round | None:
+        if now < max(self._last.sent_at, self._probed_at) + PROBE_SECONDS - TICK_SECONDS / 2:
+            return None
+        self._probed_at = now
+        return Round(now, HomeLeaseRequest([], []), [name for name in self._last.regions if name != self._region])
+
+    def _review_silence(self, now: float) -> None:
+        heard = {self._region, *(region for region, at in self._heard_at.items() if now < at + SILENCE_SECONDS)}
+        own = (move for move in self._table.automatic() if move.region == self._region)
+        if (unheard := {move.prefix for move in own if not _is_majority(heard, move.voters)}) != self._table.unheard:
+            self._table.unheard = unheard
+            self._changed()
 
     def _successors(self) -> set[str]:
         """The regions that a voter without the keys could elect in place of this one."""
@@ -137,6 +165,9 @@ class HomeHolder:
     def receive(self, now: float, sent: Round, region: str, votes: Mapping[str, HomeVote]) -> None:
         """Count the votes of a region, by node. Raises what writing to the store raises."""
         self._unanswered.pop(region, None)
+        self._heard_at[region] = now
+        if self._table.unheard:
+            self._review_silence(now)
         if newer := [move for vote in votes.values() for move in vote.newer]:
             self._table.learn(newer)
             self._changed()
@@ -203,10 +234,15 @@ class HomeHolder:
             # Elected by a voter without the keys, it would drop the old home's backlog from the planned move's cut.
             return False
         stores = self._table.residency.keeps(self._region, move.prefix)
-        return standing.eligible and self._region in move.voters and stores
+        return (
+            standing.eligible
+            and self._region in move.voters
+            and stores
+            and not self._table.has_late_writes(move, led=False)
+        )
 
     def _delay(self, move: Move, standing: Standing) -> float:
-        # A fenced region's keys may mix two histories, so it stands only if no other region does.
+        # A fenced region may have missed the writes of its successor, so it stands only if no other region does.
         fenced = {fence.region for fence in self._table.open_fences(move) if fence.cut is not None}
         candidates = {*standing.reachable} & {*move.voting_regions}
         turns = sorted(candidates, key=lambda region: (region in fenced, region == move.region, region))

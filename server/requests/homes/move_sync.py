@@ -4,8 +4,8 @@ A forced move skips the nodes that are down. A node that starts therefore execut
 is *confirmed*: by a confirmed data node of its region, by all other regions, or after PATIENCE_SECONDS by a majority of
 the regions. Regions that have never run do not count toward that majority, so a cluster's first region can start alone.
 
-Buckets and regional instances do not depend on other regions being up. They resume without confirmation once the
-regions that have not answered have proved unreachable, and at the latest after BUCKET_PATIENCE_SECONDS.
+Regional instances do not depend on other regions being up. They resume without confirmation once the regions that have
+not answered have proved unreachable, and at the latest after START_SECONDS.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import trio
 
 from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.requests.homes.broadcast import MOVES, Answers, Broadcast
-from everwrite.server.requests.homes.moves import Move
+from everwrite.server.requests.homes.moves import Move, move_command, name_of
 from everwrite.util.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ __all__ = ["MoveSync"]
 logger = logging.getLogger("everwrite.homes")
 
 PATIENCE_SECONDS: Final = 3.0
-BUCKET_PATIENCE_SECONDS: Final = 5.0
+START_SECONDS: Final = 5.0
 ASK_SECONDS: Final = 2.0
 ASK_TIMEOUTS: Final = Backoff(ASK_SECONDS, 16.0)
 POLL_SECONDS: Final = 1.0
@@ -78,8 +78,20 @@ class MoveSync:
 
     def ready_reasons(self) -> list[str]:
         """Why the node is not ready."""
-        waits = not self._table.buckets_resumed and self._table.awaits_confirmation()
+        waits = self._is_starting() and bool(self._table.unconfirmed())
         return ["asking the other regions whether a home was moved"] * waits
+
+    def problems(self) -> list[str]:
+        """The homes that this node has been unable to confirm since its start."""
+        region, missing = self._broadcast.region, ", ".join(sorted(self._broadcast.regions().keys() - self._heard))
+        return [
+            f"{region} has restarted, and writes nothing to {name_of(move.prefix)} until {missing} can confirm that it "
+            f"is still the home. If you have not moved it, run `{move_command(move.prefix, region)} --force`"
+            for move in (() if self._is_starting() else self._table.unconfirmed())
+        ]
+
+    def _is_starting(self) -> bool:
+        return trio.current_time() < self._began + START_SECONDS
 
     async def run(self) -> None:
         """Ask the regions that may know more, until cancelled."""
@@ -93,9 +105,8 @@ class MoveSync:
                     self._asking.add(region)
                     nursery.start_soon(self._sync, region)
                 self._review()
-                starting = trio.current_time() < self._began + BUCKET_PATIENCE_SECONDS
-                if self._table.awaits_confirmation():
-                    await next_beat(POLL_SOON_SECONDS if starting else POLL_SECONDS)
+                if self._table.unconfirmed():
+                    await next_beat(POLL_SOON_SECONDS if self._is_starting() else POLL_SECONDS)
                 else:
                     await next_poll(POLL_SECONDS)
 
@@ -119,7 +130,7 @@ class MoveSync:
             if relays := self._broadcast.relays(region):
                 # A takeover that release 0.3 made while this node was down is stored only in the configuration.
                 is_regional = any(not each.is_global for each in self._table.layout.instances)
-                if is_regional and self._table.awaits_confirmation():
+                if is_regional and self._table.unconfirmed():
                     await self._fetch_settings(relays, ASK_SECONDS / 2)
                 unanswered = self._unanswered.pop(region, 0)
                 if await self.fetch(region, ASK_TIMEOUTS.delay(unanswered)) is None:
@@ -142,8 +153,8 @@ class MoveSync:
         others = {*regions}
         missing = others - self._heard
         unreachable = self._asked_neighbours and not any(regions[each] for each in missing)
-        if unreachable or trio.current_time() >= self._began + BUCKET_PATIENCE_SECONDS:
-            self._table.buckets_resumed = True
+        if unreachable or not self._is_starting():
+            self._table.instances_resumed = True
             self._homes.refresh()
         if missing and trio.current_time() < self._began + PATIENCE_SECONDS:
             return

@@ -45,27 +45,27 @@ class Mover:
         *,
         force: bool = False,
         automatic: bool | None = None,
-        fenced: bool = False,
+        seal: bool | None = None,
         planned: bool = False,
-    ) -> bool:
-        """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
+    ) -> None:
+        """Make a region the home of the keys that begin with `prefix`; with an empty one, every region writes them.
 
-        Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
-        then the home is where it was. If an earlier move wasn't finished, nobody writes the keys until one is.
-        `automatic`: whether the home fails over by itself; None: as before. `fenced`: keep the old home's late writes
-        apart, instead of merging them. Raises `ConfigError` if either is impossible, or if the planner refuses a
-        move that is not `planned` as part of a larger change. Returns the result of `await_repair`.
+        Every node must acknowledge the move, or with `force` the reachable ones. Raises `Unavailable`, and then the
+        home is where it was. `automatic` is that of `Home.moved`, and `seal` that of `Change`. Raises `ConfigError` if
+        either is impossible, or if the planner refuses the move. A `planned` move is part of a larger change, which has
+        decided on its `Home.automatic`.
         """
         self._homes.refresh()
         if not planned:
             home = self._homes.current().get(prefix, Home("")).moved(region, automatic)
             try:
-                await self._check_change(Change(homes={prefix: home}, force=force, seal=fenced))
+                await self._check_change(Change(homes={prefix: home}, force=force, seal=seal))
             except ConfigError as error:
                 # Clients retry this refusal, since the region may still join or be restored.
                 if region and region not in {self._region, *self._homes.regions()} - self._table.drained().keys():
                     raise refused(str(error)) from None
                 raise
+            automatic = home.automatic if region else automatic
         # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
         if not force and (away := sorted(name for name, nodes in self._homes.regions().items() if not nodes)):
             raise refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
@@ -73,18 +73,25 @@ class Mover:
         # A new row takes its keys out of the fences of the row around it.
         if (outer := self._table.moves_of([prefix])[0]) is not None and outer.prefix != prefix:
             await self._homes.await_repair(outer.prefix, "", every_node=True)
-        merged = await self._homes.await_repair(
-            prefix, region, every_node=not (force and region), force=force and bool(region)
-        )
+        forces_home = force and bool(region)
+        merges = forces_home and seal is False
+        await self._homes.await_repair(prefix, region, every_node=not forces_home, merges=merges)
+        if merges:
+            self._homes.merge_late_writes(prefix)
         before = self._table.newest(prefix)
         if not region and self._table.lacks_copy(before):
             raise refused(f"{name_of(prefix)} is being copied after its last move: try again")
         # In a database without a home, the homes of buckets apply again.
-        owner = region or (None if database_with(prefix) else "")
-        former = None if before.cut is None else Owner(before.region, before.voters)
-        intent = Intent(self._place, voters, self._reached() * force, former)
-        await self._carry_out(prefix, owner, intent, take_timestamp(self._store), fenced=fenced)
-        return merged
+        owner = Owner(region or (None if database_with(prefix) else ""), voters, bool(region) and automatic is False)
+        intent = Intent(self._place, voters, self._reached() * force, _owner_of(before))
+        await self._carry_out(prefix, owner, intent, take_timestamp(self._store), fenced=forces_home and not merges)
+
+    async def set_voters(self, move: Move, voters: tuple[str, ...]) -> None:
+        """Give the newest move of a prefix its first voters, or none. Raises `Unavailable`."""
+        # The lowest epoch that is possible, so that an election or an operator's move wins.
+        await self._carry_out(
+            move.prefix, Owner(move.region, voters), Intent(self._place, voters, (), _owner_of(move)), 0
+        )
 
     def is_moving(self, prefix: bytes) -> bool:
         """Whether this node is making a move of a prefix."""
@@ -104,7 +111,8 @@ class Mover:
         intent = replace(
             interrupted.intent, coordinator=self._place, forced_with=interrupted.intent.forced_with * force
         )
-        await self._carry_out(interrupted.prefix, interrupted.region, intent, 0)
+        owner = Owner(interrupted.region, intent.voters, interrupted.manual)
+        await self._carry_out(interrupted.prefix, owner, intent, 0)
 
     async def revert(self, interrupted: Move, *, force: bool) -> None:
         """Replace an unfinished move by one to its `former` owner. Raises `ConfigError` or `Unavailable`."""
@@ -112,13 +120,13 @@ class Mover:
         former = interrupted.intent.former
         assert former is not None
         home = Home(former.region or "", bool(former.voters))
-        await self._check_change(Change(homes={interrupted.prefix: home}, force=True))
+        await self._check_change(Change(homes={interrupted.prefix: home}, force=True, seal=False))
         if self._table.newest(interrupted.prefix) != interrupted:
             raise ConfigError("the move has progressed since it was listed: see `everwrite ownership`")
         # The cut may still reach the new home, which would then write beside the former one.
         required = interrupted.region if force else None
         intent = Intent(self._place, former.voters, self._reached() * force, None)
-        await self._carry_out(interrupted.prefix, former.region, intent, take_timestamp(self._store), required)
+        await self._carry_out(interrupted.prefix, former, intent, take_timestamp(self._store), required)
 
     def _reached(self) -> tuple[str, ...]:
         return tuple(sorted({self._region, *(name for name, nodes in self._homes.regions().items() if nodes)}))
@@ -126,7 +134,7 @@ class Mover:
     async def _carry_out(
         self,
         prefix: bytes,
-        owner: str | None,
+        owner: Owner,
         intent: Intent,
         timestamp: int,
         required: str | None = None,
@@ -135,7 +143,8 @@ class Mover:
     ) -> None:
         """Begin and complete a move. All nodes of the region `required` must acknowledge it, even if it is forced."""
         before, force = self._table.newest(prefix), bool(intent.forced_with)
-        move = replace(self._table.begin(prefix, owner, timestamp, fenced=fenced), intent=intent)
+        move = self._table.begin(prefix, owner.region, timestamp, fenced=fenced)
+        move = replace(move, intent=intent, manual=owner.manual)
         self._running[prefix] += 1
         try:
             if required:
@@ -161,15 +170,24 @@ class Mover:
 
     async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
         voters = self._table.newest(prefix).next_voters
-        if not (bool(voters and region) if automatic is None else automatic):
-            return ()
-        if not region:
+        if automatic and not region:
             raise ConfigError("automatic failover needs a home region")
+        if automatic is False or not region:
+            return ()
         if not force:
-            return await self._electorate(prefix)
-        if region not in voters:
+            try:
+                return await self._electorate(prefix)
+            except ConfigError:
+                if automatic:
+                    raise
+                return ()
+        if (voters or automatic) and region not in voters:
             raise ConfigError(
                 f"{region} does not vote on this home yet, and every node must acknowledge new voters: leave out "
                 "--force, or choose manual failover"
             )
         return voters
+
+
+def _owner_of(move: Move) -> Owner | None:
+    return None if move.cut is None else Owner(move.region, move.voters, move.manual)

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Mapping
 
 import msgspec
@@ -36,6 +37,7 @@ __all__ = [
     "complete",
     "database_with",
     "is_of_instance",
+    "move_command",
     "name_of",
 ]
 
@@ -55,10 +57,11 @@ class Fence(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Owner(msgspec.Struct, array_like=True, frozen=True):
-    """The `region` and `voters` of a complete move."""
+    """These fields of a complete move."""
 
     region: str | None
     voters: tuple[str, ...]
+    manual: bool = False
 
 
 class Intent(msgspec.Struct, array_like=True, frozen=True):
@@ -82,7 +85,7 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     region None ends the drain. `voters`: the regions that grant its leases, if it is automatic. `acknowledged`: every
     node has stopped writing under earlier moves. `seal_ms`: when release 0.3 last deposed the database's home `former`.
     `last_writer`: the region that wrote under the last complete move before it. Only a move without a cut has
-    an `intent`.
+    an `intent`. `manual`: an operator has chosen manual failover, so it gets no voters.
     """
 
     prefix: bytes
@@ -98,6 +101,7 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     fences: tuple[Fence, ...] = ()
     last_writer: str = ""
     intent: Intent | None = None
+    manual: bool = False
 
     @property
     def order(self) -> Order:
@@ -171,6 +175,12 @@ def is_of_instance(prefix: bytes) -> bool:
     """Whether this is the prefix of a regional instance."""
     database = database_of(prefix)
     return is_regional_id(database) and prefix == database_prefix(database)
+
+
+def move_command(prefix: bytes, region: str) -> str:
+    """The command that moves a bucket or database to a region."""
+    number = database_with(prefix)
+    return f"everwrite home move {f'--database {number}' if number else shlex.quote(name_of(prefix))} {region}"
 
 
 def name_of(prefix: bytes) -> str:

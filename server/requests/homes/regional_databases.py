@@ -26,6 +26,7 @@ from everwrite.bindings import access
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import (
     ALL_REGIONS,
+    DATABASES,
     client_key,
     database_number,
     database_of,
@@ -35,7 +36,7 @@ from everwrite.crdt.database_keys import (
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ConfigError, StorageError, Unavailable, WriteTimeout
 from everwrite.server.common.placement.residency import Rule
-from everwrite.server.common.settings.global_settings import Settings, changed, regional_in
+from everwrite.server.common.settings.global_settings import Settings, changed, failover_in, regional_in
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import PrefixChange, instance_rows, key_map_of, prefix_changes
 from everwrite.server.replication.protocol.identity.expulsions import expelled_stores
@@ -259,7 +260,8 @@ class RegionalDatabases:
 
     def _assign_homes(self) -> None:
         copied = [database_prefix(each._replace(generation=each.previous).id) for each in self._awaited]
-        self._homes.table.lay_out(Layout(self._instances, [*self._fences, *copied]))
+        manual = [database_prefix(n) for n in range(DATABASES) if failover_in(self._settings, n) is False]
+        self._homes.table.lay_out(Layout(self._instances, [*self._fences, *copied], manual))
         self._homes.refresh()
         self._changed.set()
         self._changed = trio.Event()

@@ -9,6 +9,7 @@ import trio
 from everwrite.crdt.clock import covers
 from everwrite.crdt.database_keys import ALL_REGIONS
 from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.common.settings.version import Release
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.control.config_sync.config_agent import Proposal
 from everwrite.server.control.config_sync.preset_agent import PresetAgent
@@ -114,6 +115,8 @@ class Regions:
         self.mover = Mover(
             store, self.homes, node=config.node, electorate=self.home_leases.electorate, check_change=self.planner.check
         )
+        # Release 0.6 would drop an operator's choice of manual failover.
+        replicator.version.once_at(Release(0, 7), lambda: self.home_leases.follow_voters_with(self.mover))
         living = self._living_data_nodes
         scopes = ScopeChanges(store, configuration, self.databases, place, living, transport.local_write)
         configuration.before_change.extend([self._check_settings, scopes.prepare, self._move_databases])

@@ -13,7 +13,6 @@ from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in, index_records
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.scripting.catalog import Catalog
-from everwrite.server.common.settings.global_config import region_of
 from everwrite.server.common.settings.global_settings import Settings, Value, is_internal, is_setting
 from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.requests.homes.home_table import HomeTable
@@ -109,21 +108,10 @@ def add_homes(image: Image, nodes: Nodes, target: Layout, warn: Callable[[str], 
                 f"the home of {name_of(move.prefix)} was not restored, because the cluster has no region {move.region}"
             )
         else:
-            body = {"prefix": prefix, "region": move.region}
-            absent = {*map(region_of, move.voters)} - {*target.regions}
-            if move.voters and (not absent or absent == {_witness_of(nodes)}):
-                body["failover"] = "automatic"
-            elif move.voters:
-                warn(
-                    f"the home of {name_of(move.prefix)} now fails over manually, because the cluster lacks its voters"
-                )
+            body = {"prefix": prefix, "region": move.region} | ({"failover": "manual"} if move.manual else {})
             nodes.fetch("POST", "/v1/homes", json.dumps(body).encode())
             added.append(name_of(move.prefix))
     return added
-
-
-def _witness_of(nodes: Nodes) -> object:
-    return json.loads(nodes.fetch("GET", "/v1/health", None)).get("witness")
 
 
 @dataclass

@@ -241,8 +241,8 @@ PROBLEMS: Final = (
     ),
     Problem(
         "failover", "failover", described("failover_problems"),
-        "an automatic home has too few voters, or no region to fail over to",
-        "restore or add a region, let it catch up, or choose manual failover", (Alert("FailoverImpossible", "1h"),),
+        "a home has too few voters or no region to fail over to, or is unconfirmed after a restart",
+        "restore a region, let it catch up, or run the command that it names", (Alert("FailoverImpossible", "1h"),),
         blocks=True, in_cause=True,
     ),
     Problem(

@@ -27,6 +27,13 @@ def instance_arguments(command: Callable[..., None]) -> Callable[..., None]:
     return click.argument("number", type=NUMBER)(click.argument("region")(node_option(output_option(command))))
 
 
+_merge_option = click.option(
+    "--merge",
+    is_flag=True,
+    help="Let late writes of a former home take effect if the new one has no copy without them.",
+)
+
+
 @click.group()
 def database() -> None:
     """Take over a lost region's databases, and hand them back."""
@@ -39,6 +46,7 @@ def database() -> None:
 )
 @click.option("--to", metavar="REGION", help="The region that takes over. Default: that of --node.")
 @click.option("--force", is_flag=True, help="Also if REGION is reachable, or another region has more of its writes.")
+@_merge_option
 @dry_run_option
 @yes_option
 def take_over(
@@ -49,6 +57,7 @@ def take_over(
     alias: int,
     to: str | None,
     force: bool,
+    merge: bool,
     dry_run: bool,
     yes: bool,
 ) -> None:
@@ -57,7 +66,7 @@ def take_over(
     The standby copy becomes the database --as of another region, where unchanged workers can drain it. Writes of
     REGION that arrive later are set aside: see `everwrite conflicts list --unreplicated`.
     """
-    body = {"database": number, "region": region, "alias": alias, "to": to, "force": force}
+    body = {"database": number, "region": region, "alias": alias, "to": to, "force": force} | _merging(merge)
     review(address, {"take_over": body}, output, dry_run=dry_run, yes=yes)
     _tell_served(_post(address, "take-over", **body), output)
 
@@ -65,15 +74,18 @@ def take_over(
 @database.command("hand-back")
 @instance_arguments
 @click.option("--force", is_flag=True, help="Also if its present home is unreachable, or clients there use it.")
+@_merge_option
 @dry_run_option
 @yes_option
-def hand_back(number: int, region: str, address: str, output: str, force: bool, dry_run: bool, yes: bool) -> None:
+def hand_back(
+    number: int, region: str, address: str, output: str, force: bool, merge: bool, dry_run: bool, yes: bool
+) -> None:
     """Return database NUMBER to its REGION.
 
     REGION becomes their home again, and continues with the keys as they are. If it was expelled, this frees the number
     of --as: the database must be empty, or --force deletes its keys, except under a prefix whose `keeper` is REGION.
     """
-    body = {"database": number, "region": region, "force": force}
+    body = {"database": number, "region": region, "force": force} | _merging(merge)
     review(address, {"hand_back": body}, output, dry_run=dry_run, yes=yes)
     _tell_served(_post(address, "hand-back", **body), output)
 
@@ -94,6 +106,10 @@ def discard(number: int, region: str | None, address: str, output: str, force: b
     click.echo(json.dumps(found, indent=2) if output == "json" else f"deleted {plural(found['keys'], 'sealed key')}")
 
 
+def _merging(merge: bool) -> dict[str, Any]:
+    return {"merge": True} if merge else {}  # release 0.6 refuses the field
+
+
 def _post(address: str, action: str, **body: object) -> Any:
     return await_order(address, "POST", f"/v1/databases/{action}", json.dumps(body).encode())
 
@@ -108,7 +124,5 @@ def _tell_served(found: Any, output: str) -> None:
         echo_line(f"{region} was expelled, so no region serves its database {number}, which {state}")
     else:
         echo_line(f"{found['served_by']} serves database {number} of {region} as database {found['served_as']}")
-    if found.get("merged"):
-        echo_line(f"no other copy was reachable, so late writes of {found['served_by']} may take effect", err=True)
     if found["sealed"]:
         echo_line("writes that had not replicated are kept: `everwrite conflicts list --unreplicated`")

@@ -34,14 +34,15 @@ def home() -> None:
 @_database_option
 @click.option("--force", is_flag=True, help="Skip unreachable nodes, which may still accept writes.")
 @click.option(
-    "--seal",
-    is_flag=True,
-    help="With --force: set the old home's unreplicated writes aside, instead of merging them later.",
+    "--seal/--merge",
+    default=None,
+    help="With --force: set the old home's unreplicated writes aside (the default), or merge them when they arrive.",
 )
 @click.option(
     "--failover",
     type=click.Choice(["manual", "automatic"]),
-    help="Whether a majority of the regions elects another home when this one fails. Default: as before, or manual.",
+    help="Whether a majority of the regions elects another home when this one fails. Default: automatic from three "
+    "regions, or two and a witness, unless you have chosen manual before.",
 )
 @dry_run_option
 @yes_option
@@ -53,7 +54,7 @@ def move(
     *,
     database: bool,
     force: bool,
-    seal: bool,
+    seal: bool | None,
     failover: str | None,
     dry_run: bool,
     yes: bool,
@@ -64,7 +65,8 @@ def move(
     every region must acknowledge the move.
     """
     fields = _keys(prefix, database=database) | ({"failover": failover} if failover else {})
-    _move(address, fields | ({"seal": True} if seal else {}), region, output, force=force, dry_run=dry_run, yes=yes)
+    fields |= {} if seal is None else {"seal": seal}
+    _move(address, fields, region, output, force=force, dry_run=dry_run, yes=yes)
 
 
 @home.command()
@@ -113,7 +115,6 @@ def _tell(homes: Any, output: str) -> None:
         since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
         since = "not finished: move it again" if each["moving"] else since
         since += ", being sealed: writes wait" if each.get("sealing") else ""
-        since += ", without another copy: its late writes may take effect" if each.get("merged") else ""
         name = f"database {each['database']}" if each.get("database") else each["prefix"]
         rows.append((name, each["region"] or "any region", since, each.get("failover", "manual")))
     click.echo(columns(rows))

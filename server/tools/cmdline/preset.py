@@ -87,14 +87,13 @@ def apply(
     regions = [each["region"] for each in health["regions"]]
     if unknown := {keeper, home} - {None, *regions}:
         raise ConfigError(f"there is no region {unknown.pop()!r}: there are {', '.join(sorted(regions))}")
-    voters = len(regions) + bool(health.get("witness"))
-    home, failover = home or health["region"], failover or ("automatic" if voters >= 3 else "manual")
+    home = home or health["region"]
     homed = [each["prefix"] for each in call_node(address, "GET", "/v1/homes") if each["region"]]
     keeper = keeper or (regions[0] if len(regions) == 1 else "")
     settings = settings_by_path(config["settings"])
     changes, homeless, kept = plan(presets.values(), settings, homed, keeper)
     check(settings | changes, settings, resolvers=())
-    moves = [{"prefix": prefix, "region": home, "failover": failover} for prefix in homeless]
+    moves = [{"prefix": prefix, "region": home} | ({"failover": failover} if failover else {}) for prefix in homeless]
 
     def tell(line: str) -> None:
         if output != "json":
@@ -115,7 +114,7 @@ def apply(
     for move in moves:
         if not dry_run:
             call_node(address, "POST", "/v1/homes", json.dumps(move).encode())
-        tell(f"+ the home of {move['prefix']} is {home}, with {failover} failover")
+        tell(f"+ the home of {move['prefix']} is {home}" + f", with {failover} failover" * bool(failover))
     for path, value in kept.items():
         tell(f"LEFT OUT: {path} stays {value}; remove that setting to use the preset's")
     if dry_run or not (changes or moves):

@@ -53,7 +53,8 @@ def content_at(node: Node, database: int) -> Any:
 
 def filled(nodes: list[Node], database: int, **settings: str) -> Any:
     """Give a database the home `a`, and keys of every type that all regions have. Returns its content."""
-    changes = {f"databases.{database}.{name}": value for name, value in {"home": "a", **settings}.items()}
+    settings = {"home": "a", "failover": "manual", **settings}
+    changes = {f"databases.{database}.{name}": value for name, value in settings.items()}
     assert configure(nodes[0], {**changes}) == ""
     reply_of(nodes[0], "DEL", "jobs", database=database)
     with nodes[0].client(db=database) as client:
@@ -69,7 +70,7 @@ def write_late(old: Node, database: int) -> None:
 
 
 def seal(node: Node, database: int) -> None:
-    words = "home", "move", "--database", database, node.region, "--force", "--seal"
+    words = "home", "move", "--database", database, node.region, "--force"
     eventually(lambda: run(node, *words, check=False).returncode == 0, seconds=60)
 
 
@@ -192,7 +193,7 @@ def test_strong_reads_at_the_old_home_never_show_the_sealed_keys(nodes: list[Nod
             return [client.execute_command(*words) for words in commands]
         return None
 
-    assert configure(a, {"databases.9.home": "a"}) == ""
+    assert configure(a, {"databases.9.home": "a", "databases.9.failover": "manual"}) == ""
     levels = {level: ("EW.CONSISTENCY", level) for level in ("SERIAL", "GLOBAL_QUORUM")}
     for key, level in levels.items():
         eventually(partial(ask, a, level, ("SET", key, "old")))
@@ -272,7 +273,7 @@ def test_late_writes_stay_apart_while_the_new_home_is_down(nodes: list[Node], li
         eventually(lambda to=region: not run(c, "home", "move", "--database", 7, to, "--force", check=False).returncode)
     assert reply_of(a, "LPOP", "jobs", database=7) == b"first"
     listed = run(c, "conflicts", "list", "--unreplicated").stdout.partition("discard 7`\n")[2]
-    assert listed == '  "jobs" (list): only removals\n    its transactions did take effect on "order" in database 0\n'
+    assert listed == '  "jobs" (list): removed "first"\n    its transactions did take effect on "order" in database 0\n'
     b.start()
     eventually(lambda: content_at(b, 7) == content_at(a, 7), seconds=60)
 
@@ -314,19 +315,19 @@ def test_an_instance_is_handed_back_while_one_of_its_nodes_is_down(tmp_path: Pat
         lambda: not any(row["fenced"] for row in json.loads(run(b, "ownership", "--output=json").stdout)), seconds=60
     )
     listed = run(b, "conflicts", "list", "--unreplicated").stdout.partition("discard 1 a`\n")[2]
-    assert listed == '  "jobs" (list): "late"\n  "lock" (string): "only here"\n'
+    assert listed == '  "jobs" (list): "late"; removed "first"\n  "lock" (string): "only here"\n'
     assert "writes of a set aside at" in run(b, "ownership").stdout
     assert content_at(a, 1) == {b"jobs": ([b"first", b"second", b"third"], -1)}
     run(b, "region", "converged")
 
 
-def test_a_forced_move_merges_unless_it_is_sealed(nodes: list[Node], links: Links) -> None:
+def test_a_forced_move_merges_on_request(nodes: list[Node], links: Links) -> None:
     a, b, c = nodes
     filled(nodes, 4)
     links.cut(a.name, b.name)
     links.cut(a.name, c.name)
     write_late(a, 4)
-    run(b, "home", "move", "--database", 4, "b", "--force")
+    run(b, "home", "move", "--database", 4, "b", "--force", "--merge")
     assert reply_of(b, "INCR", "id", database=4) == 4
     links.heal()
     eventually(lambda: [reply_of(node, "GET", "id", database=4) for node in nodes] == [b"5"] * 3, seconds=60)

@@ -139,7 +139,7 @@ def test_the_planner_counts_it_as_a_voter():
     assert refusal(Change(named)) == refusal(Change(homes=automatic), named) == ""
     assert refusal(Change(homes=automatic), witness="w@h:1") == ""
     assert "add a witness" in refusal(Change(homes=automatic), {"replication.witness": "none"}, witness="w@h:1")
-    assert "--failover manual" in refusal(Change({}), named, automatic)
+    assert refusal(Change({}), named, automatic) == ""
     assert "needs the present witness" in refusal(Change({"replication.witness": "w@h:2"}), named, unreachable=["b"])
     assert "no region w" in refusal(Change(named | {"buckets.p.regions": "a,w"}), named)
 

@@ -40,6 +40,9 @@ class HomeScenario(ClusterScenario):
     def begin(self) -> None:
         self.appends: list[Append] = []
         super().begin()
+        if len(self.regions) > 2:  # a failover would set appends aside
+            self.administer(self.nodes[0], "pins", lambda regions: regions.mover.move(PREFIX, "r0", automatic=False))
+            self.wait(1)
 
     def faults(self) -> tuple[Callable[[Any], None], ...]:
         return *super().faults(), *[HomeScenario.move] * 4

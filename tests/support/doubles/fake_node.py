@@ -224,7 +224,7 @@ class FakeHomes:
             for prefix, region in self.moved.items()
         ]
 
-    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, fenced: bool) -> None:
+    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, seal: bool | None) -> None:
         if region == "gone" and not force:
             raise Unavailable("region gone can't be reached", required=1, alive=0)
         self.moved[prefix.decode()] = region or None

@@ -14,7 +14,7 @@ import msgspec
 
 from everwrite.api.database import Database, open_database
 from everwrite.bindings import contents
-from everwrite.bindings.late_writes import written_after
+from everwrite.bindings.late_writes import removed_between, written_after
 from everwrite.bindings.override_notices import announce_override
 from everwrite.bindings.overrides import key_positions, override, override_page, replay
 from everwrite.crdt.clock import covers, merge
@@ -24,7 +24,8 @@ from everwrite.errors import ClockDriftError, ReadOnlyError, TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
-from everwrite.types.content import KeyContent
+from everwrite.types.content import NO_CONTENT, KeyContent
+from everwrite.types.table import types_with
 
 if TYPE_CHECKING:
     from everwrite.replica.store import Store
@@ -39,6 +40,7 @@ _APPLIED: Final = b"applied/"
 _BASE: Final = b"base"
 _CONTEXT: Final = b"context"
 _USER_SPACE: Final = b"\2"
+_Elements = tuple[tuple[bytes, bytes], ...]
 _CURSOR: Final = msgspec.msgpack.Decoder(tuple[bytes, dict[int, int]])
 
 
@@ -74,6 +76,10 @@ def run_override(call: StoreCall) -> object:
         raise CommandError("ERR EW.OVERRIDE: the payload has a write without a valid dot")
     if lack_of_writes(cast("Database", call.store), asked.cut):
         raise CommandError("TRYAGAIN this node lacks writes from before the fence")
+    table = call.host.home_table if asked.adopts and call.host is not None else None
+    # An adoption runs although its keys are not served, and would rewrite the late writes of an earlier fence.
+    if table is not None and any(move and table.has_late_writes(move) for move in table.moves_of(keys)):
+        raise CommandError("TRYAGAIN this node may have late writes from before the fence")
     try:
         return override_key(call.store, min(keys), asked)
     except msgspec.DecodeError:
@@ -121,11 +127,12 @@ def override_key(store: Store, key: bytes, asked: Override) -> int | bytes:
 
 
 def late_values(
-    key: bytes, fields: dict[bytes, bytes], cut: Mapping[int, int], scratch: Store
-) -> tuple[str, tuple[tuple[bytes, bytes], ...], list[bytes]]:
-    """A key's kind and `written_after` in the former owner's history, and the `LateWrite.applied` of these writes.
+    key: bytes, fields: dict[bytes, bytes], cut: Mapping[int, int], scratch: Store, original: Store
+) -> tuple[str, _Elements, list[bytes], _Elements | None]:
+    """A key's kind and `written_after` in the former owner's history, its `LateWrite.applied`, and removed elements.
 
-    `fields` are those of its record. `scratch` must lack the key.
+    `fields` are those of its record. The removed elements are None if the key was too large to keep. The stores
+    `scratch` and `original` must lack the key.
     """
     base, context = fields.pop(_BASE, None), fields.pop(_CONTEXT, None)
     dots = {
@@ -136,13 +143,19 @@ def late_values(
     history = merge(cut, *dots.values())
     if base is not None:
         replay(scratch, base, history)
+        replay(original, base, history)
     for name, dot in dots.items():
         if not covers(key_positions(scratch, key)[0], dot):
             replay(scratch, fields[name], history)
     owned = merge(cut, msgspec.msgpack.decode(context, type=dict[int, int]) if context else {})
     lists = [fields.get(_APPLIED + name) for name, dot in dots.items() if not covers(owned, dot)]
     applied = {each for names in lists if names for each in msgspec.msgpack.decode(names, type=list[bytes])}
-    return contents.read_content(scratch, key).kind, written_after(scratch, key, owned), sorted(applied)
+    content, written = contents.read_content(scratch, key), written_after(scratch, key, owned)
+    kind = (contents.read_content(original, key) if content == NO_CONTENT else content).kind
+    # An overwritten part of a document has lost its old elements too.
+    paths = tuple(path for path, _ in written) if kind in types_with("nested") else ()
+    removed = tuple(each for each in removed_between(original, scratch, key) if not each[0].startswith(paths))
+    return kind, written, sorted(applied), None if base is None and context else removed
 
 
 def scratch_store(like: Store) -> Database:

@@ -33,10 +33,11 @@ class InstanceChoice(msgspec.Struct, forbid_unknown_fields=True):
     database: Number
     region: RegionName
     force: bool = False
+    merge: bool = False
 
     def transfer(self, _own_region: str, /) -> Transfer:
         """The order to hand it back."""
-        return Transfer(self.database, self.region, self.region, 0, self.force)
+        return Transfer(self.database, self.region, self.region, 0, self.force, self.merge)
 
 
 class SealedChoice(msgspec.Struct, forbid_unknown_fields=True):
@@ -57,7 +58,7 @@ class InstanceTakeover(InstanceChoice, kw_only=True):
         """The order to take it over. Raises `ApiError`."""
         if (to := self.to or own_region) == self.region:
             raise bad_request(f"{to} cannot take over its own database: name another region")
-        return Transfer(self.database, self.region, to, self.alias, self.force)
+        return Transfer(self.database, self.region, to, self.alias, self.force, self.merge)
 
 
 def _cursor(text: str) -> bytes:

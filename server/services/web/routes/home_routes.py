@@ -29,11 +29,16 @@ class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
     region: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     force: bool = False
     failover: Literal["manual", "automatic"] | None = None
-    seal: bool = False
+    seal: bool | None = None
 
     def __post_init__(self) -> None:
         if (self.prefix is None) == (self.database is None):
             raise ValueError("give either `prefix` or `database`")
+
+    @property
+    def automatic(self) -> bool | None:
+        """As in `Home.moved`."""
+        return None if self.failover is None else self.failover == "automatic"
 
     @property
     def stored_prefix(self) -> bytes:
@@ -52,10 +57,8 @@ def home_routes(host: Homes, mover: Mover) -> list[Route]:
     async def move(request: Request) -> Response:
         """Move the home region of a bucket or database."""
         body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
-        automatic = None if body.failover is None else body.failover == "automatic"
-        prefix = body.stored_prefix
-        merged = await mover.move(prefix, body.region or "", force=body.force, automatic=automatic, fenced=body.seal)
-        note, name = {"merged": True} if merged else {}, prefix.decode(errors="backslashreplace")
-        return json_response([each | note if each["prefix"] == name else each for each in host.shown()])
+        region = body.region or ""
+        await mover.move(body.stored_prefix, region, force=body.force, automatic=body.automatic, seal=body.seal)
+        return json_response(host.shown())
 
     return [Route("/v1/homes", show), Route("/v1/homes", move, methods=["POST"])]

@@ -78,12 +78,11 @@ def _change_of(body: PlanRequest, node: HttpNode) -> Change:
             )
         change = node.configuration.change_of(body.config.wish())
     homes = {each.stored_prefix: _home_of(each, state) for each in body.homes}
-    return change._replace(homes=homes, seal=any(each.seal for each in body.homes))
+    return change._replace(homes=homes, seal=next((each.seal for each in body.homes), None))
 
 
 def _home_of(move: HomeMove, state: ClusterState) -> Home:
-    current = (state.homes or {}).get(move.stored_prefix, Home(""))
-    return current.moved(move.region or "", None if move.failover is None else move.failover == "automatic")
+    return (state.homes or {}).get(move.stored_prefix, Home("")).moved(move.region or "", move.automatic)
 
 
 def _known(region: str, state: ClusterState) -> str:

@@ -86,7 +86,11 @@ def _show_write(write: Any, number: int, output: str) -> None:
     if output == "json":
         click.echo(json.dumps(write))
         return
-    values = " ".join("=".join(map(_text, element.values())) for element in write["elements"]) or "only removals"
+    written, removed = (
+        " ".join("=".join(map(_text, element.values())) for element in write.get(name) or ())
+        for name in ("elements", "removed")
+    )
+    values = "; ".join(filter(None, (written, removed and f"removed {removed}"))) or "only removals"
     echo_line(f"  {_text(write['key'])} ({write['type']}{_where(write, number)}): {values}")
     if applied := [_text(key["key"]) + _where(key, number) for key in write.get("applied_keys", ())]:
         echo_line(f"    its transactions did take effect on {', '.join(applied)}")

@@ -52,7 +52,7 @@ class Model:
 
     def apply(self, change):
         """Without any check. As in a cluster, last copies stay."""
-        self.state = change.applied_to(self.state)
+        self.state = change.applied_to(self.state, Conditions(tunnelled=[*self.tunnelled]))
         self._rules = rules_in(self.state.settings)
         self._maps = {region: key_map_of(self.state.settings, region) for region in self.state.regions}
         self.copies = {key: self.allowed(key) or regions for key, regions in self.copies.items()}

@@ -130,7 +130,6 @@ def test_an_invariant_holds_whichever_change_comes_last():
         (TAKEOVER, "databases.9.home=b"),
         (TAKEOVER, "databases.1.standby=c:b"),
         (Change(homes={b"h": Home("a")}), "buckets.h.scope=regional"),
-        (Change(homes={b"h": Home("a", automatic=True)}), "buckets.h.regions=a"),
         (Change(drains={"a": "b"}), "buckets.h.regions=a"),
     ):
         refusals = set()
@@ -185,6 +184,19 @@ def test_a_plan_knows_which_regions_can_take_part():
     model.apply(Change(expel="b"))
     assert "needs at least 3 regions" in model.refusal(automatic)
     assert "needs at least 3" in model.refusal(model.setting("databases.2.home=a databases.2.failover=automatic"))
+
+
+def test_a_plan_shows_where_automatic_failover_begins_and_ends():
+    def effects(change):
+        return [(each.text, each.ends) for each in model.plan(change).effects if each.kind == "writer"]
+
+    model, ended = Model(), [("written by a", "the home fails over automatically")]
+    assert "with automatic failover" in effects(model.setting("databases.2.home=a"))[0][0]
+    assert effects(model.setting("databases.2.home=a databases.2.failover=manual"))[0][0] == "written by a"
+    model.apply(Change(homes={b"h": Home("a", None)}))
+    assert effects(model.setting("buckets.h.regions=a")) == effects(Change(expel="c")) == ended
+    model.apply(Change(expel="c"))
+    assert effects(model.setting("replication.witness=w@h:1")) == [("written by a, with automatic failover", None)]
 
 
 def test_the_home_in_the_settings_counts_after_a_move():

@@ -172,7 +172,7 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
             await trio.sleep(1.1)
             return world.writers()
 
-        await mover.move(b"jobs:", "b", force=True, fenced=True)
+        await mover.move(b"jobs:", "b", force=True, automatic=False)
         await mover.move(b"jobs:", "c")
         (fence,) = (move := homes.table.newest(b"jobs:")).fences
         assert (await writers(), fence.region) == ([], "a")
@@ -187,7 +187,7 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
         for name in ("a0", "a1"):
             world.nodes[name].homes.table.end_fences(move, [fence])
         await writers()
-        assert not await mover.move(b"jobs:", "a", force=True)
+        await mover.move(b"jobs:", "a", force=True, seal=False)
         world.start("a2")
         world.nodes["a2"].adopts = False
         assert await writers() == ["a0", "a1"]
@@ -196,17 +196,41 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
     play("a0 a1 a2 b0 c0", main)
 
 
-def test_late_writes_take_effect_only_in_the_last_reachable_copy() -> None:
+def test_late_writes_take_effect_only_in_the_last_reachable_copy_and_on_request() -> None:
     async def main(world: World) -> None:
         mover, world.nodes["a0"].adopts = world.nodes["a0"].mover, False
-        await mover.move(b"jobs:", "b", force=True, fenced=True)
+        await mover.move(b"jobs:", "b", force=True)
         world.kill("b0")
         with pytest.raises(Unavailable, match="wait for b, or move the keys to c first"):
             await mover.move(b"jobs:", "a", force=True)
         world.kill("c0")
-        assert await mover.move(b"jobs:", "a", force=True)
+        with pytest.raises(Unavailable, match="wait for b, or add --force --merge"):
+            await mover.move(b"jobs:", "a", force=True)
+        await mover.move(b"jobs:", "a", force=True, seal=False)
+        move = (table := world.nodes["a0"].homes.table).newest(b"jobs:")
+        assert (move.region, [table.has_reached(move, each, "merged") for each in move.fences]) == ("a", [True])
 
     play("a0 b0 c0", main)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "region", "options", "fenced"),
+    [
+        (b"jobs:", "b", {"force": True}, ["a"]),
+        (b"jobs:urgent:", "b", {"force": True}, ["a"]),
+        (b"jobs:", "b", {"force": True, "seal": False}, []),
+        (b"jobs:", "b", {}, []),
+        (b"jobs:", "a", {"force": True}, []),
+        (b"jobs:", "", {"force": True}, []),
+        (b"cart:", "b", {"force": True}, []),
+    ],
+)
+def test_a_forced_move_fences_the_former_home_unless_it_merges(prefix, region, options, fenced) -> None:
+    async def main(world: World) -> None:
+        await world.nodes["b0"].mover.move(prefix, region, **options)
+        assert [each.region for each in world.nodes["b0"].homes.table.newest(prefix).fences] == fenced
+
+    play("a0 b0", main)
 
 
 def coordinator(instance, *moves):
@@ -247,7 +271,7 @@ def test_a_hand_back_corrects_a_move_whose_pause_release_0_3_has_ended(owner):
     _, transfers = coordinator(instance, Move(instance.move_prefix, instance.epoch, 1, owner, {}))
     for force, outcome in ((False, ConfigError), (True, SystemExit)):
         with pytest.raises(outcome) if owner == "c" else nullcontext():
-            assert trio.run(transfers.transfer, Transfer(2, "b", "b", 0, force=force)) is False
+            assert trio.run(transfers.transfer, Transfer(2, "b", "b", 0, force=force)) is None
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,9 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import check
 from everwrite.server.control.witness.voter import Witness
 from everwrite.server.requests.homes.database_homes import move_databases
+from everwrite.server.requests.homes.home_table import Layout
 from everwrite.server.requests.homes.in_sync import SyncReports
+from everwrite.server.requests.homes.moves import Move
 from everwrite.server.requests.rpc.rpc import Outcome
 from tests.server.requests.homes.world import KEY, World, play
 from tests.support.stores import open_store
@@ -58,6 +60,7 @@ def test_a_home_without_a_majority_stops_until_it_is_forced_to_be_manual() -> No
         await trio.sleep(4.5)
         with pytest.raises(Unavailable, match="a, the home of the key, has no lease from a majority"):
             await node.forwarder.write([KEY], b"", Level.ONE, 1.0, None)
+        assert "run `everwrite home move jobs: a --force --failover manual`" in node.leases.problems()[0]
         await node.mover.move(b"jobs:", "a", force=True)
         await world.never_writes("a0", 1)
         await node.mover.move(b"jobs:", "a", force=True, automatic=False)
@@ -82,7 +85,7 @@ def test_a_home_that_loses_its_local_majority_moves_and_the_settings_leave_it_th
         world.start("a1", "a2")
         await settle(world, 1)
         assert world.writers(key) == ["b0"]
-        await move_databases(homes, mover, settings, {"databases.2.home": "a"})
+        await move_databases(homes, mover, settings, settings | {"databases.2.failover": "manual"})
         await settle(world, 2)
         assert (world.writers(key), homes.shown()[0]["failover"]) == (["b0"], "manual")
 
@@ -102,7 +105,10 @@ def test_the_voters_follow_expelled_and_added_regions_one_at_a_time() -> None:
         world.regions = {*"ab"}
         await settle(world, 6)
         assert world.writers() == ["a0"]
-        assert "jobs: cannot fail over, with 2 voting regions left: add a region" in home.leases.problems()[0]
+        assert (
+            "jobs: cannot fail over, with 2 voting regions left: run `everwrite home move jobs: a`"
+            in home.leases.problems()[0]
+        )
         world.regions = {*"abd"}
         world.start("d0")
         voters = []
@@ -115,6 +121,91 @@ def test_the_voters_follow_expelled_and_added_regions_one_at_a_time() -> None:
         assert world.writers() == ["b0"]
 
     play("a0 b0 c0 d0", main)
+
+
+def voters_of(world: World, prefix: bytes = b"jobs:") -> set[str]:
+    """As each node knows them."""
+    return {"".join(name[0] for name in node.homes.table.newest(prefix).voters) for node in world.nodes.values()}
+
+
+@pytest.mark.parametrize(("names", "voters"), [("a0 b0", ""), ("a0 b0 c0", "abc")])
+def test_a_move_gives_a_home_voters_where_it_can_and_a_young_cluster_does_not_wait(names: str, voters: str) -> None:
+    async def main(world: World) -> None:
+        homes, mover = world.nodes["a0"].homes, world.nodes["a0"].mover
+        await mover.move(b"cart:", "b")
+        await move_databases(homes, mover, {}, {"databases.2.home": "b"})
+        await settle(world, 1)
+        for prefix in b"cart:", database_prefix(2):
+            assert (voters_of(world, prefix), world.writers(prefix + b"1")) == ({voters}, ["b0"])
+
+    play(names, main)
+
+
+@pytest.mark.slow
+def test_a_home_has_voters_while_there_are_three_regions() -> None:
+    async def main(world: World) -> None:
+        for regions, voters in ("ab", ""), ("abc", "abc"), ("ab", ""), ("abc", "abc"):
+            world.regions = {*regions}
+            world.start("c0") if voters else world.kill("c0")
+            await settle(world, 6)
+            assert (voters_of(world), world.writers(), world.nodes["a0"].leases.problems()) == ({voters}, ["a0"], [])
+        world.kill("a0")
+        await settle(world, 10)
+        assert world.writers() == ["b0"]
+
+    play("a0 b0 c0", main, is_finalized=True)
+
+
+@pytest.mark.slow
+def test_a_home_gets_voters_once_a_witness_answers() -> None:
+    async def main(world: World) -> None:
+        world.nodes["a0"].witness.region = "w"
+        await settle(world, 6)
+        assert voters_of(world) == {""}
+        witness = Witness(open_store(8), "w", trio.current_time(), None, len)
+        for name in world.nodes:
+            connect(world, name, witness)
+        await settle(world, 8)
+        world.kill("a0")
+        await settle(world, 10)
+        assert (voters_of(world), world.writers()) == ({"abw"}, ["b0"])
+
+    play("a0 b0", main, is_finalized=True)
+
+
+@pytest.mark.slow
+def test_a_manual_home_stays_manual_until_an_operator_changes_that() -> None:
+    async def main(world: World) -> None:
+        mover, database = world.nodes["c0"].mover, database_prefix(2)
+        await mover.move(b"jobs:", "a", automatic=False)
+        await mover.move(b"jobs:", "b")
+        for node in world.nodes.values():
+            # Release 0.6 has recorded the choice only in the settings.
+            node.homes.table.lay_out(Layout(manual=[database]))
+            node.homes.accept(Move(database, 1, 1, "a", {}))
+        await settle(world, 6)
+        world.kill("b0")
+        world.start("b0")
+        await settle(world, 8)
+        assert voters_of(world) == voters_of(world, database) == {""}
+        await mover.move(b"jobs:", "b", automatic=True)
+        assert voters_of(world) == {"abc"}
+
+    play("a0 b0 c0", main, is_finalized=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_finalized", [False, True])
+def test_a_former_home_gives_itself_no_voters(is_finalized: bool) -> None:
+    async def main(world: World) -> None:
+        world.isolated = {"a"}
+        await world.nodes["b0"].mover.move(b"jobs:", "b", force=True)
+        await settle(world, 4)
+        world.isolated = set()
+        await settle(world, 8)
+        assert (voters_of(world), world.writers()) == ({"abc" * is_finalized}, ["b0"])
+
+    play("a0 b0 c0", main, is_finalized=is_finalized)
 
 
 def connect(world: World, name: str, witness: Witness) -> None:

@@ -29,41 +29,43 @@ def test_a_former_home_never_writes_although_stale_nodes_answer_first(missed: li
     play("a0 a1 b0 c0", main)
 
 
-def test_the_isolated_home_of_a_database_waits_after_a_restart_until_it_is_forced() -> None:
+@pytest.mark.parametrize(("prefix", "name"), [(b"jobs:", "jobs:"), (database_prefix(2), "--database 2")])
+def test_an_isolated_home_waits_after_a_restart_until_it_is_forced(prefix: bytes, name: str) -> None:
     async def main(world: World) -> None:
-        prefix = database_prefix(2)
         await world.nodes["a0"].mover.move(prefix, "a")
         world.kill("a0", "b0")
         world.dialled = True
         world.start("a0")
-        homes, mover = world.nodes["a0"].homes, world.nodes["a0"].mover
-        known = homes.table.known()
+        homes, mover, sync = world.nodes["a0"].homes, world.nodes["a0"].mover, world.nodes["a0"].sync
+        known, advice = homes.table.known(), f"run `everwrite home move {name} a --force`"
+        assert (bool(sync.ready_reasons()), sync.problems()) == (True, [])
         with pytest.raises(Unavailable, match="a has restarted, and too few regions have confirmed"):
             await world.nodes["a0"].forwarder.write([prefix + KEY], b"", Level.ONE, 10.0, None)
-        assert world.writers(b"cart") == ["a0"]
+        assert (world.writers(b"cart"), sync.ready_reasons(), advice in str(sync.problems())) == (["a0"], [], True)
         with pytest.raises(Unavailable, match="region b can't be reached"):
             await mover.move(prefix, "a")
         assert (world.writers(prefix + KEY), homes.table.known()) == ([], known)
         await mover.move(prefix, "a", force=True)
-        assert world.writers(prefix + KEY) == ["a0"]
+        assert (world.writers(prefix + KEY), advice in str(sync.problems())) == (["a0"], False)
 
     play("a0 b0", main)
 
 
 @pytest.mark.parametrize("names", ["a0 b0", "a0 b0 c0"])
 @pytest.mark.parametrize(("dialled", "seconds"), [(True, 0.2), (False, 5.2)])
-def test_the_home_of_a_bucket_resumes_while_all_other_regions_are_down(
+def test_a_regional_instance_resumes_while_all_other_regions_are_down(
     names: str, dialled: bool, seconds: float
 ) -> None:
     async def main(world: World) -> None:
         world.kill(*names.split())
         world.dialled = dialled
         world.start("a0")
-        sync = world.nodes["a0"].sync
-        await world.never_writes("a0", seconds - 0.3)
-        assert sync.ready_reasons()
-        await trio.sleep(0.4)
-        assert (world.writers(), sync.ready_reasons()) == (["a0"], [])
+        homes, instance = world.nodes["a0"].homes, Instance(2, "a")
+        homes.table.lay_out(Layout({instance: [instance.move_prefix]}))
+        homes.refresh()
+        assert world.writers(instance.move_prefix + KEY) == []
+        await world.never_writes("a0", seconds)
+        assert world.writers(instance.move_prefix + KEY) == ["a0"]
 
     play(names, main)
 

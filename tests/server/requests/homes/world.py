@@ -64,6 +64,8 @@ class Node:
             faults=lambda _node: 0,
         )  # fmt: skip
         self.mover = Mover(store, self.homes, node=name, electorate=self.leases.electorate, check_change=AsyncMock())
+        if world.is_finalized:
+            self.leases.follow_voters_with(self.mover)
 
     async def run(self) -> None:
         with self.scope:
@@ -86,7 +88,8 @@ class Node:
 class World:
     """`nodes` are those that run. `isolated` regions reach no other."""
 
-    def __init__(self, names: str) -> None:
+    def __init__(self, names: str, *, is_finalized: bool) -> None:
+        self.is_finalized = is_finalized
         self.stores = {name: open_store(number) for number, name in enumerate(names.split(), 1)}
         self.regions = {name[0] for name in self.stores}
         self.met = set(self.regions)
@@ -133,11 +136,11 @@ class World:
             await trio.sleep(0.05)
 
 
-def play(names: str, main: Callable[[World], Awaitable[None]]) -> None:
-    """Run `main` once the nodes with these names have started."""
+def play(names: str, main: Callable[[World], Awaitable[None]], *, is_finalized: bool = False) -> None:
+    """Run `main` once the nodes with these names have started. Homes get voters unasked only if it `is_finalized`."""
 
     async def run() -> None:
-        world = World(names)
+        world = World(names, is_finalized=is_finalized)
         async with trio.open_nursery() as world.nursery:
             world.start(*world.stores)
             await trio.sleep(0.5)

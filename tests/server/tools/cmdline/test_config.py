@@ -271,6 +271,6 @@ def test_a_terminal_is_asked_before_a_lost_home_is_sealed(
     monkeypatch.setattr(plans, "_asks", lambda yes: not yes)
     monkeypatch.setattr("click.confirm", lambda *_, **__: False)
     move = "move", "orders:", "eu", "--force"
-    status, said = run(*move, "--seal", group="home")
+    status, said = run(*move, group="home")
     assert (status, "have not left apac are set aside" in said, node.homes.moved) == (1, True, {"orders:": "apac"})
-    assert run(*move, "--seal", "--yes", group="home")[0] == run(*move, group="home")[0] == 0
+    assert run(*move, "--seal", "--yes", group="home")[0] == run(*move, "--merge", group="home")[0] == 0
