@@ -39,6 +39,8 @@ CARTS = tuple(b"cart:%d" % number for number in range(4))
 class ExpiryNode(Node):
     def make_replica(self) -> Any:
         self.store.database.expiry_conflicts.enabled = True
+        # As on a server. A store without packing would write none, and a state cannot always show its ends.
+        self.store.database.enable_lifetime_records()
         return self.store
 
     def ring_setup(self) -> RingSetup:
