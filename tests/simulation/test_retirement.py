@@ -59,6 +59,11 @@ def token_of(region, node):
     return token
 
 
+def last_write(node):
+    """The key's whole context would include the node's horizon, whose last reports need never become stable."""
+    return {node.store.origin: node.store.context(KEY)[node.store.origin]}
+
+
 def crash_in_turn(region, count):
     for number in range(count):
         node = region.nodes[number % len(region.nodes)]
@@ -74,6 +79,7 @@ def test_tokens_and_reports_return_to_one_entry_for_each_node(members, anchors):
     crash_in_turn(region, 8)
     region.wait(12.0)
     assert region.incr(region.leader) == 9
+    written = last_write(region.leader)
     region.wait(3.0)
     current = {node.store.origin for node in region.nodes}
     for node in region.scenario.holders(KEY):
@@ -83,7 +89,6 @@ def test_tokens_and_reports_return_to_one_entry_for_each_node(members, anchors):
         assert msgspec.msgpack.decode(report)["applied"].keys() == current
         assert decode_report(report, node.store.applied).keys() == node.store.applied.keys()
     # Garbage collection goes on with folded reports.
-    written = region.leader.store.context(KEY)
     region.wait(8.0)
     assert all(covers(node.store.horizon, written) for node in region.nodes)
 
@@ -125,7 +130,7 @@ def test_a_node_that_lacks_retired_origins_catches_up_and_collection_goes_on(mem
         node.start()
     region.wait(20.0)
     assert region.incr(region.leader) == 10
-    written = region.leader.store.context(KEY)
+    written = last_write(region.leader)
     region.wait(45.0)
     for each in scenario.up():
         assert covers(each.store.horizon, written)
