@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from everwrite.crdt.clock import covers, merge
 from tests.simulation.harness.cluster import ClusterScenario
 from tests.simulation.harness.cuts import Cut
 from tests.simulation.harness.disks import EngineDisk
@@ -86,6 +87,36 @@ def test_roles_do_not_follow_a_flapping_link(position, far, how, down, up):
 def test_drawn_cuts_break_no_promise(mode, seed):
     counts = run_seeds(mode, "engine", [seed])
     assert any(counts[f"{how} cuts"] for how in CUTS)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "far"),
+    [
+        ((3, 1), "region"),
+        ((3, 1), "neighbour"),
+        *(pytest.param(sizes, "region", marks=pytest.mark.soak) for sizes in ((3, 3), (3, 3, 1))),
+    ],
+    ids=str,
+)
+def test_garbage_is_collected_after_a_restart_without_some_links(sizes, far):
+    cluster = cluster_of(*sizes)
+    ClusterScenario.begin(cluster)
+    node, neighbour, _ = cluster.regions["r0"]
+    cluster.ask(node, b"SET", b"key", b"before")
+    cluster.wait(1)
+    Cut([node], cluster.regions["r1"] if far == "region" else [neighbour], "dropped").apply(cluster.network)
+    node.crash()
+    node.start()
+    cluster.wait(10)
+    assert node.replicator.has_recovered()
+    assert node.is_sound
+    cluster.ask(node, b"DEL", b"key")
+    deleted = merge(*(each.store.kept_context(b"key") for each in cluster.nodes))
+    assert deleted
+    cluster.wait(25)
+    for each in cluster.nodes:
+        assert covers(each.store.horizon, deleted)
+        assert not any(report.asked or report.answers for report in each.replicator.monitor.reports.by_place.values())
 
 
 def test_a_full_leader_does_not_yield_to_a_node_in_a_resync():

@@ -13,6 +13,7 @@ from everwrite.server.common.placement.plan import Change
 from everwrite.server.replication.leadership.exported_logs import PATIENCE_SECONDS
 from everwrite.server.replication.leadership.replica_sets import encode_mask
 from everwrite.server.replication.protocol.wire.messages import Commits, Seal, Tenure, TenureNews
+from everwrite.server.replication.replicator.topology.gateways import Gateways
 from tests.reference.replica import Observer
 from tests.simulation.harness.disks import DATA
 from tests.simulation.harness.runner import run_covering, run_seeds
@@ -377,6 +378,27 @@ def test_a_rollback_that_repeats_a_forgotten_origin_loses_no_write(role, restart
         assert {each.store.get(key) for key in (b"forgotten", *later)} == {b"kept"}
         assert each.store.database.counter(b"count").value == 2 + restarts
     assert_intact(region, 2)
+
+
+def test_a_peer_shows_a_rollback_although_its_link_is_lost():
+    region, informed, node, other = started()
+    # The forgotten run's writes would show the rollback too, so no peer passes them on yet.
+    with patch.object(Gateways, "_carried", lambda gateways, *_: frozenset({gateways._store.store_id})):
+        region.network.cut(node, other)
+        files, _ = take_snapshot(node, cold=True)
+        node.store.database[b"forgotten"] = b"kept"
+        region.wait(3.0)
+        assert (informed.store.get(b"forgotten"), other.store.get(b"forgotten")) == (b"kept", None)
+        node.crash()
+        put_back(node, files)
+        region.network.heal(node, other)
+        region.network.cut(node, informed)
+        node.start()
+        region.wait(12.0)
+    assert region.world.counts["detected rollbacks"] == 1
+    assert (node.replicator.has_recovered(), node.is_sound) == (False, False)
+    region.wait(12.0)
+    assert (node.store.get(b"forgotten"), node.replicator.has_recovered(), node.is_sound) == (b"kept", True, True)
 
 
 def start_beside(region, node, witnesses):

@@ -312,7 +312,7 @@ def check_greeting(
     check_hello(hello, session.identity, own, store.store_id, store.now_ms(), drift_max)
     check_expelled(hello, store)
     check_members(hello, own, own_members)
-    log.check(hello)
+    log.check((hello.region, hello.node), hello)
 
 
 def check_members(hello: Hello, own: Identity, own_members: tuple[str, ...]) -> None:

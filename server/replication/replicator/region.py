@@ -175,7 +175,7 @@ class Region:
         self._asks.cancel(token)
 
     def told(self, peer: Peer, applied: Mapping[int, int]) -> None:
-        """A hello says how far a peer is."""
+        """A peer says how far it is."""
         number = next((number for number, member in self._members.items() if member is peer), None)
         if number is not None:
             self.completeness.told(number, applied)

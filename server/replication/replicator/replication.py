@@ -109,6 +109,7 @@ from everwrite.server.replication.replicator.topology.gateways import Gateways
 from everwrite.server.replication.replicator.topology.link_monitor import LinkMonitor
 from everwrite.server.replication.replicator.topology.link_reports import REPORTS_SINCE, LinkReports
 from everwrite.server.replication.replicator.topology.log_order import LogOrder
+from everwrite.server.replication.replicator.topology.position_queries import PositionQueries
 from everwrite.server.replication.replicator.topology.relays import Relays
 from everwrite.server.replication.replicator.topology.rests import Rests
 
@@ -249,9 +250,11 @@ class Replicator:
         )
         self._dialler = Dialler(identity.region, self.peers, self.settings, rng, self._gateways.follows)
         place = Place(identity.region, identity.node)
+        reports = LinkReports(place, self.peers, path.links, store.now_ms, self._emit)
+        queries = PositionQueries(place, reports, path.links, self._own_log, self._is_recovering)
         self.monitor = LinkMonitor(
-            place, self.membership, LinkReports(place, self.peers, path.links, store.now_ms, self._emit), self._dialler,
-            self.rests, self.fitness, self.region.others_connected, self.settings.region_heartbeat_interval, self._emit,
+            place, self.membership, reports, queries, self._dialler, self.rests, self.fitness,
+            self.region.others_connected, self.settings.region_heartbeat_interval, self._emit,
         )  # fmt: skip
         self.version.once_at(REPORTS_SINCE, self.monitor.enable)
         self.links = Links(
@@ -514,6 +517,9 @@ class Replicator:
         """Whether the store has all that any peer has of its earlier incarnations."""
         return self._reporter.recovered
 
+    def _is_recovering(self) -> bool:
+        return not (self.has_recovered() and self.region.completeness.complete)
+
     def _lacks_votes(self) -> bool:
         return self._own_log.follows_rollback and not self.has_recovered()
 
@@ -628,6 +634,7 @@ class Replicator:
         if type(message) is LinkNews:
             if self.monitor.reports.handle(now, link, message):
                 self._stirred, self.path.steady = True, False
+                self._guard(now, None, self._take_answers, now)
             return True
         if type(message) is VersionNews:
             self.version.handle(now, link, message)
@@ -745,10 +752,18 @@ class Replicator:
         """Take in what a checked hello says of the peer's positions."""
         peer.told(hello.origin, hello.applied)
         peer.announce(hello.address)
-        peer.held_of_ours = self._reporter.held_of_ours(hello.applied)
-        self.region.told(peer, hello.applied)
-        self._check_recovered(now)
+        self._note_held(now, peer, hello.applied)
         self.waits.advance()
+
+    def _take_answers(self, now: float) -> None:
+        for peer, positions in self.monitor.queries.answers(self.peers):
+            self._own_log.check((peer.region, str(peer.node)), positions)
+            self._note_held(now, peer, positions.applied)
+
+    def _note_held(self, now: float, peer: Peer, applied: Mapping[int, int]) -> None:
+        peer.held_of_ours = self._reporter.held_of_ours(applied)
+        self.region.told(peer, applied)
+        self._check_recovered(now)
 
     def _check_recovered(self, now: float) -> None:
         self._reporter.check_recovered((peer.region, peer.held_of_ours) for peer in self.peers)

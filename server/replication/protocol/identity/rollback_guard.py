@@ -28,7 +28,7 @@ from everwrite.server.replication.protocol.identity.origin_clashes import new_or
 from everwrite.server.replication.protocol.replicated_store import has_kept_log, rolled_back_origin
 from everwrite.server.replication.protocol.reports import known_runs
 from everwrite.server.replication.protocol.system_entries import RunEntry
-from everwrite.server.replication.protocol.wire.messages import Hello, Message, Refetch, Refetched
+from everwrite.server.replication.protocol.wire.messages import Hello, Message, Positions, Refetch, Refetched
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -183,23 +183,23 @@ class OwnLog:
         """Whether the previous run has found a rollback."""
         return 0 < self.store.predecessor.origin <= self._rolled_back_origin
 
-    def check(self, hello: Hello) -> None:
+    def check(self, peer: tuple[str, str], told: Hello | Positions) -> None:
         """Raise `PeerError`, and end the node, if the peer has updates of this store that its directory never had."""
         store = self.store
         if self._is_ending:
             raise PeerError("this node is starting again after a rollback", cause="rolled_back")
-        self._check_clashes(hello)
-        held = hello.applied.get(store.origin, 0)
+        self._check_clashes(told)
+        held = told.applied.get(store.origin, 0)
         if held > max(store.last_timestamp, store.applied.get(store.origin, 0)) or self._held < held < self._begun:
             # Two runs share an origin, so their logs cannot be merged. After the next start that would not show.
             name = _PREFIX + b"%012x" % store.store_id
-            store.system_set(name, msgspec.msgpack.encode([hello.region, hello.node, held]))
+            store.system_set(name, msgspec.msgpack.encode([*peer, held]))
         try:
             check_folder(store)
         except StaleStoreError as error:
             self._emit(Fail(error))
             raise PeerError(str(error), cause="stale_store") from None
-        self._check_earlier_runs(hello.applied)
+        self._check_earlier_runs(told.applied)
         if self._unsent:
             self._unsent, self._is_noted = {}, False
             self.note_run()
@@ -211,12 +211,13 @@ class OwnLog:
             self._check_earlier_runs(self.store.applied)
             self.note_run()
 
-    def _check_clashes(self, hello: Hello) -> None:
+    def _check_clashes(self, told: Hello | Positions) -> None:
         """Restart to rename the runs, of any store, whose origins the peer knows otherwise."""
         store, runs = self.store, self._unsent
-        if self._may_rename_sent or (hello.version is not None and hello.version.release >= Release(0, 7)):
+        version = told.version if isinstance(told, Hello) else None
+        if self._may_rename_sent or (version is not None and version.release >= Release(0, 7)):
             runs = runs | known_runs(store)
-        wanted = wanted_origins(runs, hello.applied, hello.runs)
+        wanted = wanted_origins(runs, told.applied, told.runs)
         if wanted and (renaming := new_origins({*store.applied, store.origin}, wanted)):
             if own := [origin for origin in renaming.values() if origin >> 16 == store.store_id]:
                 self._note_rollback(max(store.origin, *own))

@@ -43,6 +43,7 @@ __all__ = [
     "Message",
     "Monitor",
     "PartsTaken",
+    "Positions",
     "Probe",
     "Published",
     "PublishedAck",
@@ -645,11 +646,21 @@ class VersionNews(msgspec.Struct, array_like=True, frozen=True, tag=61):
 Places = Annotated[tuple[tuple[Name, Name], ...], msgspec.Meta(max_length=512)]
 
 
+class Positions(msgspec.Struct, array_like=True, frozen=True):
+    """`Hello.applied` and `Hello.runs`, for the process of the node `asker` that has started at `started_ms`."""
+
+    asker: tuple[Name, Name]
+    started_ms: Unsigned
+    applied: Vector
+    runs: Vector
+
+
 class LinkReport(msgspec.Struct, array_like=True, frozen=True):
     """What a node tells all others of itself; see replicator/topology/link_monitor.py. Peers are (region, node).
 
     `faults`: see leadership/fitness.py. `lost`: the peers that do not answer it. `linked`: those that do, in regions
     with which its own has lost a link. `held_down`: those whose gateway it should not become yet.
+    `asked`: those whose `Positions` this process needs. `answers`: its own, for those that ask it.
     """
 
     region: Name
@@ -659,6 +670,9 @@ class LinkReport(msgspec.Struct, array_like=True, frozen=True):
     lost: Places = ()
     linked: Places = ()
     held_down: Places = ()
+    started_ms: Unsigned = 0
+    asked: Places = ()
+    answers: Annotated[tuple[Positions, ...], msgspec.Meta(max_length=512)] = ()
 
 
 class LinkNews(msgspec.Struct, array_like=True, frozen=True, tag=63):

@@ -25,6 +25,7 @@ from everwrite.server.replication.protocol.peer import Peer, called
 from everwrite.server.replication.protocol.ring.membership import Link, Membership
 from everwrite.server.replication.protocol.wire.messages import LinkReport
 from everwrite.server.replication.replicator.topology.link_reports import LinkReports
+from everwrite.server.replication.replicator.topology.position_queries import PositionQueries
 from everwrite.server.replication.replicator.topology.rests import Rests
 
 __all__ = ["LinkMonitor"]
@@ -52,6 +53,7 @@ class LinkMonitor:
     own: Place
     membership: Membership
     reports: LinkReports
+    queries: PositionQueries
     dialler: Dialler
     rests: Rests
     fitness: Fitness
@@ -149,6 +151,8 @@ class LinkMonitor:
         reports = self.reports.by_place.values()
         if any(each.lost or each.held_down or each.faults & Fault.CANNOT_STORE.value for each in reports):
             return False
+        if any(each.asked or each.answers for each in reports):
+            return False
         return all(peer.unanswered_since is None for peer in self.membership.peers)
 
     def _review(self, now: float) -> None:
@@ -156,6 +160,7 @@ class LinkMonitor:
         reports = {place: each for place, each in self.reports.by_place.items() if place in peers}
         self._lost = lost = self._lost_links(now, peers, reports)
         self._probe(now, peers, before)
+        self.queries.review(now, (peer for peer in self.membership.peers if self._is_lost(now, peer)))
         graph = LinkGraph(lost)
         neighbours = [Place(own.region, node) for node in sorted(self.connected())]
         # For each peer, the first neighbour that has a link to it.

@@ -39,12 +39,12 @@ class LinkReports:
         now_ms: Callable[[], int],
         emit: Callable[[Effect], None],
     ) -> None:
-        self.by_place = {own: LinkReport(*own, now_ms())}
+        self.by_place = {own: LinkReport(*own, now_ms(), started_ms=now_ms())}
         self.due_at = math.inf  # when `flood` has something to send
         self._own, self._peers, self._links, self._now_ms, self._emit = own, peers, links, now_ms, emit
         self._known: dict[int, dict[Place, int]] = {}  # by connection: the versions that its peer has
-        # For each node of this region: its lost remote peers, and the first report that had them.
-        self._exported: dict[Place, tuple[set[tuple[str, str]], LinkReport]] = {}
+        # For each node of this region: what other regions need of its report, and the first report that had it.
+        self._exported: dict[Place, tuple[object, LinkReport]] = {}
         self._flooded_at = -math.inf
 
     def publish(self, now: float, **fields: object) -> bool:
@@ -95,12 +95,13 @@ class LinkReports:
     def flood(self, now: float) -> None:
         """Send each peer the reports that it lacks."""
         self.due_at, self._flooded_at = math.inf, now
-        # Other regions need only the lost links between regions, which change far less often than the rest.
+        # Other regions need only the lost links between regions and the queries, which change least often.
         for place, report in self.by_place.items():
             if place.region == self._own.region:
                 lost = {peer for peer in report.lost if peer[0] != place.region}
-                if place not in self._exported or self._exported[place][0] != lost:
-                    self._exported[place] = lost, report
+                needed = lost, report.asked, report.asked and report.started_ms, report.answers
+                if place not in self._exported or self._exported[place][0] != needed:
+                    self._exported[place] = needed, report
         exported = {place: report for place, (_, report) in self._exported.items() if place in self.by_place}
         for connection, known in self._known.items():
             session = self._links[connection].session

@@ -39,6 +39,7 @@ from everwrite.server.replication.protocol.wire.messages import (
     Message,
     Monitor,
     PartsTaken,
+    Positions,
     Probe,
     Published,
     PublishedAck,
@@ -293,7 +294,9 @@ EXAMPLES: list[Message] = [
     Monitor(),
     VersionNews(Version(Release(0, 5), Basis.FINALIZED)),
     ResidencyNews(b"\x01\x02"),
-    LinkNews([LinkReport("us", "us-0", 7, 1024, (("eu", "eu-1"),))]),
+    LinkNews(
+        [LinkReport("us", "us-0", 7, 1024, (("eu", "eu-1"),), answers=(Positions(("eu", "eu-1"), 5, {1: 9}, {}),))]
+    ),
     Refetch(b"\x02a", b"\x02b", b"\x05", b""),
     Refetched(False, b"\x01\x02", b"\x05", {65537: 9}),
 ]
