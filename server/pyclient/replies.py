@@ -106,7 +106,7 @@ _JSON_LIMITS: Final = (
 # The first pattern that the text begins with decides. The texts are those of docs/reference/redis.md.
 _KNOWN: Final[tuple[tuple[str, Callable[[str], EverwriteError], Outcome, Remedy], ...]] = (
     ("UNAVAILABLE too few regions ", _unavailable, _NO, Remedy.THIS_TIME),
-    ("UNAVAILABLE the home region of the key", _unavailable, _NO, Remedy.THIS_TIME),
+    ("LOADING the home region of the key", _unavailable, _NO, Remedy.THIS_TIME),
     ("UNAVAILABLE ", _unavailable, _NO, Remedy.OTHER_NODE),
     ("WRITETIMEOUT ", _write_timeout, _MAYBE, Remedy.NONE),
     ("READTIMEOUT too few regions ", _read_timeout, _NO, Remedy.ONCE_MORE),

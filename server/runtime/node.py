@@ -330,7 +330,7 @@ class Node:
         coordination = routing.coordination
         parts = (
             credentials.certificates, routing.answers, routing.remote, self.intake, routing.serial, routing.recovery,
-            multi_node.missed_keys, multi_node.watermarks, *regions.agents,
+            routing.forwarder, routing.home_server, multi_node.missed_keys, multi_node.watermarks, *regions.agents,
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits,
             self.scattering.scatter.list_here, self.scattering.sweeps, self.search,

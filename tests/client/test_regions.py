@@ -378,7 +378,7 @@ def refused_by_all(requests: Requests, level: str | None, refusal: str) -> tuple
         ),
         ("GLOBAL_QUORUM", "UNAVAILABLE too few regions; nothing was done (required 2, alive 1)", Unavailable),
         (None, "UNAVAILABLE too few regions can be reached, eu can't (required 2, alive 1)", Unavailable),
-        (None, "UNAVAILABLE the home region of the key, eu, can't be reached (required 1, alive 0)", Unavailable),
+        (None, "LOADING the home region of the key is not available (required 1, alive 0)", Unavailable),
         ("LOCAL_QUORUM", "READTIMEOUT too few replicas answered in time (received 1, required 2)", ReadTimeout),
     ],
 )

@@ -6,9 +6,7 @@ import pytest
 
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.control.database_moves.messages import Transfer
-from everwrite.server.requests.deferred import home_writes
-from everwrite.server.requests.deferred.messages import Answer
-from everwrite.server.requests.homes.forwarding import HomeForwarder
+from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
 from everwrite.server.requests.quorum.read_tracker import ReadTracker
 from tests.simulation.harness.disks import EngineDisk
 from tests.simulation.harness.runner import run_covering, run_seeds
@@ -37,18 +35,17 @@ def test_homed_writes_run_once_and_in_order():
     assert counts["answered"] > 0.7 * counts["requests"]
 
 
-def test_a_pipeline_whose_answer_is_lost_is_not_repeated(monkeypatch):
-    def items():
-        cluster = started(1, 1)
-        home, away = cluster.nodes
-        cluster.network.cut_one_way(home, away)
-        cluster.send(away, [[b"RPUSH", KEYS[0], b"%d" % number] for number in range(3)], bool)
-        cluster.wait(3)
-        return cluster.ask(home, b"LLEN", KEYS[0])
-
-    assert items() == 3
-    monkeypatch.setattr(home_writes, "failed", lambda *_: Answer(b"-WRITETIMEOUT\r\n", {}))
-    assert items() == 5
+def test_a_pipeline_whose_answer_is_lost_gets_it_when_the_link_returns():
+    cluster, replies = started(1, 1), []
+    home, away = cluster.nodes
+    cluster.wait(5)
+    cluster.network.cut_one_way(home, away)
+    cluster.send(away, [[b"RPUSH", KEYS[0], b"%d" % number] for number in range(3)], replies.extend)
+    cluster.wait(7)
+    assert (cluster.ask(home, b"LLEN", KEYS[0]), replies) == (3, [])
+    cluster.network.heal(home, away)
+    cluster.wait(5)
+    assert (cluster.ask(home, b"LLEN", KEYS[0]), replies) == (3, [1, 2, 3])
 
 
 def test_a_new_region_holds_its_clients_until_it_has_the_scopes():
@@ -114,7 +111,7 @@ def is_refused(cluster, node):
     replies = []
     cluster.send(node, [[b"RPUSH", KEYS[0], b"refused"]], replies.extend)
     cluster.wait(3)
-    return str(replies[0]).startswith("UNAVAILABLE")
+    return str(replies[0]).startswith("LOADING")
 
 
 def with_late_write(*sizes):
@@ -242,7 +239,7 @@ def test_a_home_fails_over_without_its_late_write():
     refused = []
     cluster.send(lost, [[b"RPUSH", KEYS[0], b"refused"]], refused.extend)
     cluster.wait(3)
-    assert str(refused[0]).startswith("UNAVAILABLE")
+    assert str(refused[0]).startswith("LOADING")
     cluster.settle()
     for node in cluster.nodes:
         assert cluster.ask(node, b"LRANGE", KEYS[0], b"0", b"-1") == [b"first", b"second"]
@@ -250,10 +247,10 @@ def test_a_home_fails_over_without_its_late_write():
 
 @pytest.mark.soak
 def test_a_write_that_is_not_shown_in_its_region_is_found(monkeypatch):
-    async def nothing(*_):
-        pass
+    async def at_once(*_):
+        return True
 
-    monkeypatch.setattr(HomeForwarder, "show", nothing)
+    monkeypatch.setattr(RegionLogs, "reach", at_once)
     with pytest.raises(AssertionError, match="a stale read"):
         run_seeds("homes", "engine", range(20))
 

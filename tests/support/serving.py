@@ -27,11 +27,13 @@ from everwrite.server.control.region_health.endpoints import ClientEndpoint
 from everwrite.server.replication.protocol.reply_log import ReplyLog
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.connections.client import Client
-from everwrite.server.requests.deferred.home_runs import HomeRuns
-from everwrite.server.requests.deferred.home_writes import HomeWrites
+from everwrite.server.requests.deferred.home_calls import HomeCalls
 from everwrite.server.requests.deferred.intake import Intake
+from everwrite.server.requests.deferred.previous_release import PreviousRelease
 from everwrite.server.requests.deferred.stages import Stages
 from everwrite.server.requests.homes.fence_guard import FenceGuard
+from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
+from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
 from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
@@ -293,7 +295,8 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     arrivals = Arrivals(host.store)
     store, frontend = host.store, host.frontend
     parts = HomeParts(store, "local", {}, coordination, remote, arrivals=arrivals, changed=frontend.set_homes)
-    homes, forwarder = parts.homes, parts.forwarder
+    homes, logs = parts.homes, RegionLogs(store, arrivals, coordination, remote, parts.homes)
+    forwarder = HomeForwarder(store, frontend, homes, logs, remote, tunnelled=bool, earliest_ms=int, is_served=bool)
     guard = FenceGuard(store, coordination, homes, Generations(homes.table))
     fetches = Fetches(
         store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=TIMEOUT_SECONDS,
@@ -301,11 +304,8 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     )  # fmt: skip
     sessions = Sessions(store, arrivals, fetches)
     marks = Watermarks(store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody)
-    runs = HomeRuns(store, frontend, homes, sessions)
-    writes = HomeWrites(runs, forwarder, coordination, remote, dict)
-    stages = Stages(
-        store, frontend, coordination, remote, serial, homes, forwarder, guard, sessions, marks, writes, runs
-    )
+    calls = HomeCalls(homes, forwarder, PreviousRelease(store, parts.shown, remote, dict))
+    stages = Stages(store, frontend, coordination, remote, serial, homes, guard, sessions, marks, calls)
     return Intake(stages, TIMEOUT_SECONDS), serial
 
 

@@ -445,24 +445,31 @@ cdef class RespParser:
         return self.buffer.capacity + self.parser.capacity * sizeof(Slice) + self.parser.words.capacity
 
 
-def reply_elements(bytes reply not None):
-    """The elements of an array reply, each encoded as it came. Raises `ProtocolError` for anything else."""
-    cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(reply)
-    cdef size_t size = PyBytes_GET_SIZE(reply), at
+def split_replies(bytes replies not None, size_t at=0):
+    """The complete replies from the offset `at` on, each encoded as it came."""
+    cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(replies)
+    cdef size_t size = PyBytes_GET_SIZE(replies)
     cdef ReplyScan scan
-    cdef bytes head = reply.partition(b"\r\n")[0]
-    elements = []
-    at = len(head) + 2
-    if not head.startswith(b"*"):
-        raise errors.ProtocolError("the reply of another node isn't an array")
+    found = []
     while at < size:
         scan.at = 0
         scan.left = 0
         scan.begun = False
         if reply_scan(&scan, data + at, size - at) != Parsed.PARSE_COMMAND:
-            raise errors.ProtocolError("the reply of another node is broken")
-        elements.append(reply[at : at + scan.at])
+            break
+        found.append(replies[at : at + scan.at])
         at += scan.at
+    return found
+
+
+def reply_elements(bytes reply not None):
+    """The elements of an array reply, each encoded as it came. Raises `ProtocolError` for anything else."""
+    cdef bytes head = reply.partition(b"\r\n")[0]
+    if not head.startswith(b"*"):
+        raise errors.ProtocolError("the reply of another node isn't an array")
+    elements = split_replies(reply, len(head) + 2)
+    if len(head) + 2 + sum(map(len, elements)) < len(reply):
+        raise errors.ProtocolError("the reply of another node is broken")
     if b"%d" % len(elements) != head[1:]:
         raise errors.ProtocolError("the reply of another node has another number of elements than it says")
     return elements

@@ -29,10 +29,10 @@ from everwrite.server.requests.rpc.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.requests.homes.forwarding import HomeForwarder
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.moves import Fence, Move
     from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.quorum.shown_states import ShownStates
     from everwrite.server.requests.rpc.rpc import Call
 
 __all__ = ["EarlyStates"]
@@ -54,11 +54,11 @@ class EarlyStates:
         store: Database,
         coordination: Coordination,
         homes: Homes,
-        forwarder: HomeForwarder,
+        shown: ShownStates,
         call: Call,
     ) -> None:
         self._store, self._coordination, self._homes, self._call = store, coordination, homes, call
-        self._forwarder = forwarder
+        self._shown = shown
 
     async def fetch(self, move: Move) -> set[bytes]:
         """The states that the reachable regions have beyond the fences of a move.
@@ -112,9 +112,7 @@ class EarlyStates:
         if own := [write for write in writes if self._coordination.stores(write.key)]:
             # Replicas that enforce the fence refuse them, and get them with the key's override.
             with suppress(WriteTimeout):
-                await self._forwarder.show(
-                    [w.key for w in own], [w.body for w in own], Level.LOCAL_QUORUM, MERGE_SECONDS
-                )
+                await self._shown.show([w.key for w in own], [w.body for w in own], Level.LOCAL_QUORUM, MERGE_SECONDS)
 
     def _keys_of(self, move: Move, keys: Sequence[bytes]) -> set[bytes]:
         moves = self._homes.table.moves_of(map(recorded_key, keys))

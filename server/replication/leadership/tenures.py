@@ -108,7 +108,7 @@ class Tenures:
         self.ledger = self._load(database.store_id)
         self.sealing = Sealing(self.ledger, membership.identity.node, database.origin)
         # Recent replies to forwarded writes, which outlive their leader; see outcomes.py.
-        self.replies = ReplyLog(database, settings.request_timeout + settings.lease_duration)
+        self.replies = ReplyLog(database, 3 * settings.request_timeout + settings.lease_duration)
         self.gate = CommitGate(
             self.writes,
             LogDamage(self.writes, membership),

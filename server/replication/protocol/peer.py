@@ -395,6 +395,10 @@ class PeerTable:
         ]
         return [peer for count, peer in sorted(held, key=itemgetter(0), reverse=True) if count]
 
+    def is_congested(self, now: float, region: str) -> bool:
+        """Whether the log that this node sends to a region has a backlog."""
+        return any(peer.sender.has_backlog(now) for peer in self._peers if peer.region == region and peer.sender)
+
     def forget_former(self) -> None:
         """Forget the peers that no ring names any more and that are gone."""
         for peer in [peer for peer in self._peers if peer.former and peer.idle]:

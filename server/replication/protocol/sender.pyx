@@ -488,6 +488,11 @@ cdef class Sender:
         # Deleted keys are looked at, too, and their number isn't known.
         return min(0.99, self._resync_keys / max(1, self._store.statistics().get("keys", 0)))
 
+    def has_backlog(self, double now):
+        """Whether a new change would wait behind much that is in flight, or that a rate limit holds back."""
+        is_limited = self._limits.link_bytes_per_second and self._paced_until > now and self.pending()
+        return bool(is_limited) or self.resyncing or self.unacked_bytes > 256 << 10
+
     def behind_since(self):
         """Since when the oldest change that the peer hasn't acknowledged waits; None when there is none."""
         if self._interleaved is not None:

@@ -49,6 +49,10 @@ cdef inline void session_note_targets(Connection* c, uint64_t members) noexcept 
     c.session.wrote_at = members
 
 
+cdef inline void session_note_away(Connection* c, int member) noexcept nogil:
+    c.session.wrote_away |= <uint64_t>1 << (member & 63)
+
+
 cdef inline void session_note_unserved(Connection* c) noexcept nogil:
     c.session.unserved = True
 

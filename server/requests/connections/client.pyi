@@ -13,6 +13,7 @@ class Client:
     created: float
     protocol: int
     wrote_at: int
+    wrote_away: int
     level: int
     bypass: int
     limit_seconds: float

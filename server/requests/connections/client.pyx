@@ -103,6 +103,16 @@ cdef class Client:
             self.connection.session.wrote_at = members
 
     @property
+    def wrote_away(self):
+        """As `wrote_at`, for the nodes of home regions; see `HomeLeaders.regions_in`."""
+        return self.connection.session.wrote_away if self.connection != NULL else 0
+
+    @wrote_away.setter
+    def wrote_away(self, uint64_t members):
+        if self.connection != NULL:
+            self.connection.session.wrote_away = members
+
+    @property
     def positions(self):
         """What the connection's session has seen: timestamp by origin. None: it has no session."""
         if self.connection == NULL or not self.connection.session.causal:

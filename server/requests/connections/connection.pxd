@@ -64,6 +64,7 @@ cdef enum RequestFlag:
     FLAG_BOUNDED = 256
     FLAG_PACED = 512
     FLAG_CONGESTED = 1024
+    FLAG_FOLLOWS = 2048         # only for `Routes.route`: a read goes to its keys' home, like the write before it
 
 
 cdef enum PendingState:
@@ -123,7 +124,7 @@ cdef struct Slot:
     size_t start                # of the command, in the text of its batch
     size_t size
     int64_t deadline_ns         # monotonic
-    int64_t latest_ns           # how far a stall may defer that
+    int64_t latest_ns           # how far a stall, or the absence of its home, may defer that
     uint64_t tried              # bit mask of the members that it isn't sent to again
     uint32_t lease              # for what it is answered to be cached, 0: it isn't
     int level
@@ -133,6 +134,7 @@ cdef struct Slot:
     int lane                    # slots of different lanes share no batch; see pacing.pxd
     bint patient                # its client has set no deadline
     bint writes
+    bint homed                  # it needs the home of its keys
     bint in_session             # its reply comes with a vector; see context.pxd
     bint once                   # it has a request id
     bint in_doubt               # an earlier attempt may have been applied
@@ -184,6 +186,7 @@ cdef struct ClientSession:
     int64_t each_ns             # how long the client waits for each command, 0: it has not said
     uint64_t last_write_timestamp
     uint64_t wrote_at           # bit mask of the members that its writes were sent to
+    uint64_t wrote_away         # the same for other regions' nodes, by member number modulo 64
 
 
 cdef struct ServedBatch:
@@ -191,6 +194,7 @@ cdef struct ServedBatch:
     uint64_t token              # names the batch to its sender
     int flags                   # of RequestFlag
     int refusal                 # a BatchRefusal
+    int region                  # nonzero if another region has sent it: a number for that region
     bint loops                  # its token is the number of a batch of this node itself
     bint roams                  # its commands may be forwarded
     bint traced                 # its `Client` has a trace; see `Frontend.serve_forward`

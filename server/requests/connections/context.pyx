@@ -8,6 +8,7 @@ from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parser, Reply, reply_array, reply_bulk
 from everwrite.server.requests.connections.client cimport session_adopt, session_raise
 from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.connections.virtual_connections cimport as_sender_sees
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_varint, load_u64,
     put_slice, put_u8, put_u64, put_varint, reader_left, reader_of, slice_of,
@@ -56,7 +57,7 @@ cdef bint adopt_context(Connection* c, Slice context) noexcept nogil:
     cdef bint causal = reader_left(&r) != 0
     if r.failed or not is_database_id(<int64_t>database) or (causal and get_u8(&r) != 1):
         return False
-    return session_adopt(c, <int>database, user, causal) and raise_token(c, r.at, reader_left(&r))
+    return session_adopt(c, as_sender_sees(c, <int>database), user, causal) and raise_token(c, r.at, reader_left(&r))
 
 
 cdef int put_vector(Buffer* out, const Vector* vector) noexcept nogil:

@@ -11,6 +11,7 @@ from everwrite.crdt.key_map cimport KeyTable, stored_id
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport FLAG_CONTEXT, Connection
+from everwrite.server.requests.connections.virtual_connections cimport as_sender_sees
 from everwrite.util.coding cimport Reader, Slice, get_varint, reader_of
 
 
@@ -42,7 +43,7 @@ cdef inline int call_database(const Connection* c, const Command* command, const
     cdef int view = c.session.database
     if view and not found & REGION_TAG_MASK and database_number(found) == database_number(view):
         return view     # the `view` of `Frontend.serve_forward`
-    return found
+    return as_sender_sees(c, found)
 
 
 cdef const char* rewrite_keys(

@@ -1,5 +1,6 @@
 """Connections without a socket: they run what another node, or Python, hands in, like a client's commands."""
 
+from everwrite.crdt.databases cimport REGION_TAG_MASK, database_number
 from everwrite.server.requests.connections.connection cimport (
     BATCH_ACCEPTED, FLAG_BOUNDED, FLAG_CONGESTED, OUTPUT_SOFT_BYTES_MAX, SMALL_REPLY_BYTES_MAX, Connection, ServedBatch,
     has_sequel, input_drop, output_retract, output_waiting,
@@ -13,6 +14,13 @@ cdef inline void return_batch(Connection* c, int refusal) noexcept nogil:
     """Send the pending command and those behind it back to their sender, with a BatchRefusal."""
     c.batch.refusal = refusal
     close_after_output(c)
+
+
+cdef inline int as_sender_sees(const Connection* c, int database) noexcept nogil:
+    """The id that selects, at this node, the keys that a database has in the region of the batch's clients."""
+    if c.batch.selects and not database & REGION_TAG_MASK:
+        return c.batch.selectable[database_number(database)]
+    return database
 
 
 cdef inline void mark_split(Connection* c) noexcept nogil:

@@ -14,8 +14,8 @@ from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.replication.protocol.wire.request_kinds import ELSEWHERE
-from everwrite.server.requests.deferred.home_runs import undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command
+from everwrite.server.requests.deferred.used_keys import may_use_undeclared
 from everwrite.server.requests.rpc.error_replies import error_reply
 from everwrite.server.requests.rpc.rpc import Request, Server, call_one, seconds_until
 
@@ -49,7 +49,7 @@ class Elsewhere:
         keys = keys_of(words)
         barred = [key for key in keys if gate.bars([key])]
         # Undeclared keys may belong to a rule that forbids forwarding.
-        may_forward = not (undeclaring(words) or has_flag(words, "blocking"))
+        may_forward = not (may_use_undeclared(words) or has_flag(words, "blocking"))
         if error := max(gate.explain(key, may_forward) for key in barred) or _MIXED * (barred != keys):
             return Answer(encode(Error(error)), {})
 

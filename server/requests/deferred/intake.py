@@ -60,12 +60,12 @@ class Intake:
         self._elsewhere = elsewhere
         self._stages, self._timeout_seconds = stages, timeout_seconds
         self._frontend, self._coordination, self._remote = stages.frontend, stages.coordination, stages.remote
-        self.sessions = stages.sessions
+        self.sessions, self._forwarder = stages.sessions, stages.home_calls.forwarder
         self.home_of, self.held_by = stages.home_of, stages.sessions.fetches.held_by
         self._nursery: trio.Nursery | None = None
         self._remote.servers[SESSION] = self._serve
-        self._remote.servers[HOME] = partial(stages.forwarder.serve, self._serve_region)
-        self._remote.servers[HOME_PIPELINE] = partial(stages.home_writes.serve, self._serve_region)
+        self._remote.servers[HOME] = partial(stages.home_calls.previous.serve, self._serve_homed)
+        self._remote.servers[HOME_PIPELINE] = stages.home_calls.previous.serve_pipeline
         if elsewhere is not None:
             self._remote.servers[ELSEWHERE] = partial(elsewhere.serve, self._serve_region)
 
@@ -125,8 +125,6 @@ class Intake:
 
     def __call__(self, client: Client, args: list[bytes], level: Level | None = None, /, *, within_ms: int = 0) -> None:
         """Begin a command of a connection, at its level or another one; it is owed the reply from now on."""
-        # Options for this command alone end with it, whatever becomes of it.
-        alone = level is not None or bool(within_ms or client.limit_seconds)
         deadline = trio.current_time() + client.take_patience(self._timeout_seconds)
         if not args:
             self._start(client, [], partial(self._tell_ages, client.protocol, within_ms), deadline)
@@ -143,13 +141,15 @@ class Intake:
             args, level, client.protocol, client.positions, within_ms,
             relay=True, user=client.user, database=database, view=view if is_regional_id(view) else 0,
         )  # fmt: skip
+        if is_write(args) and self._stages.homes.table.routes():
+            client.wrote_away |= self._forwarder.leaders.mask_of({*map(self._stages.homes.home_of, keys)})
         waits = command.positions is not None or within_ms or self._waits(args, level)
         if not waits and (split := self._split(command, isolate=True)):
             self._scatter(client, split, level, deadline)
         else:
             # A command that another node has passed on must not queue behind those that may be waiting for it.
             gated = keys if client.descriptor >= 0 else []
-            self._start(client, gated, partial(self._reply_to, client, command, alone), deadline)
+            self._start(client, gated, partial(self._reply_to, client, command), deadline)
 
     def _scatter(self, client: Client, split: Split, level: Level, deadline: float) -> None:
         replies: dict[int, bytes] = {}
@@ -198,11 +198,7 @@ class Intake:
         ages = await self._stages.watermarks.reach(within_ms / 1000, seconds_until(deadline))
         return encode({region: round(age * 1000) for region, age in ages.items()}, protocol)
 
-    async def _reply_to(self, client: Client, command: Command, alone: bool, deadline: float) -> bytes:
-        send_pipeline = self._stages.home_writes.send_pipeline
-        alone = alone or self._is_barred(command.words)
-        if not alone and (replies := await send_pipeline(client, command, deadline, self._serve_region)):
-            return replies
+    async def _reply_to(self, client: Client, command: Command, deadline: float) -> bytes:
         answer = await self._route(command, deadline)
         if is_write(command.words):
             client.wrote_at |= self._coordination.mask_of([answer.node, *answer.others])
@@ -217,7 +213,7 @@ class Intake:
         if self._frontend.is_draining:
             raise Unavailable("the node that serves the key is draining", required=1, alive=0)
         command, deadline = msgspec.msgpack.decode(payload, type=Command), trio.current_time() + seconds * WAITED_PART
-        if (answer := await self._stages.run(command, deadline, self._serve_region)) is None:
+        if (answer := await self._stages.run(command, deadline)) is None:
             # Its sender cannot reach the leader, or its keys have several by now.
             relays = command.relay and command.level.routed_as is not Level.ONE
             if not (relays and self._coordination.has_leader(keys_of(command.words)[0])):
@@ -225,19 +221,23 @@ class Intake:
             answer = await self._route(replace(command, relay=False), deadline)
         return msgspec.msgpack.encode(answer)
 
+    async def _serve_homed(self, payload: bytes, seconds: float) -> bytes:
+        """Run a homed write of release 0.6. Empty: it was not run, because this region may not write it."""
+        is_away = self.home_of(msgspec.msgpack.decode(payload, type=Command).words) is not None
+        return b"" if is_away else await self._serve_region(payload, seconds)
+
     async def _serve_region(self, payload: bytes, seconds: float) -> bytes:
         command = replace(msgspec.msgpack.decode(payload, type=Command), relay=True)
         return msgspec.msgpack.encode(await self._route(command, trio.current_time() + seconds))
 
     # -- parts
 
-    def _is_barred(self, words: Sequence[bytes]) -> bool:
-        return self._elsewhere is not None and self._elsewhere.takes(words)
-
     def _waits(self, words: Sequence[bytes], level: Level) -> bool:
-        if self._is_barred(words):
+        if level.of_regions or has_flag(words, "resolves"):
             return True
-        return level.of_regions or has_flag(words, "resolves") or self.home_of(words) is not None
+        if self._elsewhere is not None and self._elsewhere.takes(words):
+            return True
+        return not self._forwarder.is_enabled and self.home_of(words) is not None
 
     def _split(self, command: Command, *, isolate: bool = False) -> Split | None:
         """Split by node and home. None: the command is not divisible.
@@ -247,7 +247,8 @@ class Intake:
         if (row := row_of(command.words)) is None or row.split is None:
             return None
         keys, home_of = keys_of(command.words), self._stages.homes.home_of
-        targets = zip(keys, self._frontend.targets(keys, command.level.routed_as), strict=True)
+        writes = row.writes and self._forwarder.is_enabled
+        targets = zip(keys, self._frontend.targets(keys, command.level.routed_as, writes=writes), strict=True)
         places = [key if isolate and to < 0 else (to, row.writes and home_of(key)) for key, to in targets]
         return Split(command.words, places)
 
@@ -261,7 +262,7 @@ class Intake:
         answers = [Answer(b"", {})] * len(split.parts)
 
         async def route(index: int, words: list[bytes]) -> None:
-            answers[index] = await self._route_part(replace(command, words=words, following=[]), deadline)
+            answers[index] = await self._route_part(replace(command, words=words), deadline)
 
         async with trio.open_nursery() as nursery:
             for part in enumerate(split.parts):
@@ -269,16 +270,23 @@ class Intake:
         return Answer(
             split.combine([answer.reply for answer in answers]),
             merge(*(answer.positions for answer in answers)),
-            states=[state for answer in answers for state in answer.states],
             others=[node for answer in answers for node in (answer.node, *answer.others) if node],
             transactions=merge(*(answer.transactions for answer in answers)),
-            omitted={key: positions for answer in answers for key, positions in answer.omitted.items()},
         )
 
     async def _route_part(self, command: Command, deadline: float) -> Answer:
-        if (answer := await self._stages.run(command, deadline, self._serve_region)) is not None:
+        if self._forwarder.is_enabled and self.home_of(command.words) is not None:
+            try:
+                answer = await self._stages.home_calls.send(self._stages.bounded(command, deadline), deadline)
+            except EverwriteError as error:
+                answer = failed(command, error)
+            if answer is not None:
+                for key in keys_of(command.words):
+                    self._coordination.wrote(key)
+                return answer
+        if (answer := await self._stages.run(command, deadline)) is not None:
             return answer
-        keys, writes, level = keys_of(command.words), command.writes, self._stages.routed_as(command)
+        keys, writes, level = keys_of(command.words), is_write(command.words), self._stages.routed_as(command)
         payload, seconds = msgspec.msgpack.encode(self._stages.bounded(command, deadline)), seconds_until(deadline)
         try:
             data = await self._remote.route(keys[0], SESSION, payload, writes=writes, seconds=seconds, level=level)

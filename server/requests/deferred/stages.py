@@ -11,42 +11,37 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
+from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
-from everwrite.errors import EverwriteError, TokenError, Unavailable
+from everwrite.errors import Behind, EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
-from everwrite.server.replication.protocol.wire.request_flags import BOUNDED
-from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
-from everwrite.server.requests.deferred.used_keys import UsedKeys
+from everwrite.server.requests.deferred.used_keys import UsedKeys, may_use_undeclared
+from everwrite.server.requests.homes.forwarding.traces import Trace, trace_for
 from everwrite.server.requests.quorum.global_quorum import TIMEOUT_REPLIES, GlobalQuorum
 from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
 from everwrite.server.requests.quorum.serial import TIMESTAMP_MAX
 from everwrite.server.requests.reactor.events import MessageGate
-from everwrite.server.requests.reactor.pipelined import split_replies
-from everwrite.server.requests.rpc.remote import request_in, request_of
-from everwrite.server.requests.rpc.rpc import no_answer, seconds_until
+from everwrite.server.requests.rpc.remote import request_in
+from everwrite.server.requests.rpc.rpc import no_answer, not_done, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.requests.deferred.home_writes import HomeWrites
+    from everwrite.server.requests.deferred.home_calls import HomeCalls
     from everwrite.server.requests.homes.fence_guard import FenceGuard
-    from everwrite.server.requests.homes.forwarding import HomeForwarder
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.serial import Serial
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.rpc.remote import Remote
-    from everwrite.server.requests.rpc.rpc import Server
     from everwrite.server.requests.sessions.causal_sessions import Sessions
     from everwrite.server.requests.sessions.watermarks import Watermarks
 
 __all__ = ["Stages"]
 
 USER_POLL_SECONDS: Final = 0.02
-CROSSES_REGIONS: Final = b"-CROSSSLOT a script at its home region cannot write a regional key; nothing was done\r\n"
-BARRED: Final = b"-RESIDENCY the command uses keys that the client's region may not store; nothing was done\r\n"
 
 
 @dataclass(slots=True, eq=False)
@@ -59,12 +54,10 @@ class Stages:
     remote: Remote
     serial: Serial
     homes: Homes
-    forwarder: HomeForwarder
     guard: FenceGuard
     sessions: Sessions
     watermarks: Watermarks
-    home_writes: HomeWrites
-    home_runs: HomeRuns
+    home_calls: HomeCalls
     across: GlobalQuorum | None = None  # without it, GLOBAL_QUORUM is LOCAL_QUORUM
     is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
     admit_quorum: Callable[[Sequence[bytes], float], None] = lambda _keys, _deadline: None  # see `ResidencyGate`
@@ -87,25 +80,21 @@ class Stages:
             return led if all(to > 0 for to in self.frontend.targets(keys_of(command.words), led)) else level
         return level
 
-    async def run(self, command: Command, deadline: float, here: Server) -> Answer | None:
-        """Run a command by a deadline in trio time. None: it was not run, because the reactor routes it elsewhere.
-
-        `here` routes a write again whose home has moved to this region.
-        """
+    async def run(self, command: Command, deadline: float) -> Answer | None:
+        """Run a command by a deadline in trio time. None: it was not run, because the reactor routes it elsewhere."""
         keys = keys_of(command.words)
         try:
             if command.user and not self.frontend.policy.knows(command.user):
                 await self._await_user(command, deadline)
             if not await read_repaired(partial(self._runs_here, command, keys), deadline):
                 return None
-            return await self._run(command, keys, deadline, here)
+            return await self._run(command, keys, deadline)
         except EverwriteError as error:
             return failed(command, error)
 
     async def _await_user(self, command: Command, deadline: float) -> None:
         """A request can overtake its new user, whose rules the commands of a script or transaction need."""
-        commands = command.words, *command.following
-        if not any(has_flag(words, flag) for words in commands for flag in ("routed", "wraps")):
+        if not any(has_flag(command.words, flag) for flag in ("routed", "wraps")):
             return
         # The error must reach the client before its own timeout.
         until = deadline - seconds_until(deadline) / 4
@@ -125,52 +114,37 @@ class Stages:
             self.store.question(keys)
         return here
 
-    async def _run(self, command: Command, keys: list[bytes], deadline: float, here: Server) -> Answer | None:
-        words, writes, question, trace = command.words, command.writes, command.question, None
-        if question:
-            commands = self.home_runs.runnable(command)
-            command = replace(command, following=commands[1:])
-            trace = await self.home_runs.prepare(commands, command.origin, deadline)
-            if trace.barred:
-                return Answer(BARRED, {})
+    async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
+        words, writes, origin = command.words, is_write(command.words), command.origin
         if self.home_of(words) is not None:
-            return await self.home_writes.send(self.bounded(replace(command, following=[]), deadline), deadline, here)
+            return await self.home_calls.send(self.bounded(command, deadline), deadline)
+        try:
+            await self.sessions.reach(merge(origin.after, *origin.contexts.values()), (), deadline)
+        except Behind:
+            raise not_done("earlier writes of the client's region have not reached the home region") from None
+        trace = trace_for(origin, self.frontend.key_map, self.homes.table.residency)
         script = self._used_keys(command, keys, trace)
         ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         while (reply := await self._run_at_level(command, keys, trace, script, deadline)) is None:
-            if trace is not None and trace.barred:
-                return Answer(BARRED, {})
-            if trace is not None and trace.crossed and not trace.lacking:
-                return Answer(CROSSES_REGIONS, {})
-            fetched = trace is not None and await self.home_runs.fetch(trace, deadline)
-            if script is not None and script.end_trial():
-                keys = sorted(script.awaited)
-                ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
-            elif not fetched:
+            if trace is not None and trace.error:
+                return Answer(trace.error, {})
+            if script is None or not script.end_trial():
                 return None
+            keys = sorted(script.awaited)
+            ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         if not reply:
             raise no_answer(writes=writes)
         used = keys if script is None else script.used
         # The session must not wait for what may never come of a failed command.
         seen = {} if command.positions is None or reply[:1] == b"-" else self.sessions.seen(command.positions, used)
-        ran = [words]
-        if command.following:
-            ran = [words, *command.following][: len(split_replies(reply))]
-            question = question_for(ran)
-        states = await read_repaired(partial(self.forwarder.beyond, question), deadline, wrote=writes)
-        answer = Answer(reply, seen, self.coordination.node, states, ages)
-        if trace is None:
-            return answer
-        written = {*keys_in(filter(is_write, ran)), *trace.written}
-        omitted = await read_repaired(partial(self.forwarder.omitted, written, states), deadline, wrote=writes)
-        needed = self.home_runs.needed(states, trace)
-        return replace(answer, transactions=needed, undeclared=[*trace.written], omitted=omitted)
+        needed = {self.store.origin: self.store.last_timestamp} if command.question else {}
+        return Answer(reply, seen, self.coordination.node, ages=ages, transactions=needed)
 
     def _used_keys(self, command: Command, keys: list[bytes], trace: Trace | None) -> UsedKeys | None:
         """None unless the command waits for its keys, and may not declare them all."""
         words, positions = command.words, command.positions
         waits = positions is not None or command.within_ms or command.level is Level.GLOBAL_QUORUM
-        if not (waits and undeclaring(words)):
+        if not (waits and may_use_undeclared(words)):
             return None
         # A home that may write has every acknowledged write of its keys. A residency rule can change their voters.
         trusts_home = positions is None and is_write(words) and not self.homes.table.residency.active
@@ -202,8 +176,6 @@ class Stages:
         if command.level is Level.SERIAL:
             return await self.serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
         text, flags = request_in(command.database, words, user)
-        text += b"".join(map(request_of, command.following))
-        flags |= BOUNDED if command.following else 0  # the client's node sends the rest again
         view = command.view if key_positions(words) else 0
 
         async def run(level: Level, seconds: float, gate: MessageGate | None = None) -> bytes | None:
@@ -213,8 +185,6 @@ class Stages:
                 text, level, protocol, seconds, trace=script or trace, after=command.positions,
                 flags=flags, user=user, view=view, selectable=command.origin.selectable, gate=gate,
             )  # fmt: skip
-            if command.following and not refused and len(split_replies(replies)) <= len(command.following):
-                raise no_answer(writes=command.writes)
             return (replies or None) if refused else replies
 
         if not command.level.of_regions or across is None:

@@ -6,14 +6,36 @@ Undeclared keys are found by trial runs, which are rolled back. The waits are th
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
-from everwrite.server.requests.deferred.home_runs import Trace
+from everwrite.errors import EverwriteError
+from everwrite.server.commands.handlers.command_table import row_of
+from everwrite.server.commands.handlers.rows import Row
+from everwrite.server.commands.resp.resp import RespParser
+from everwrite.server.requests.homes.forwarding.traces import Trace
 
-__all__ = ["UsedKeys"]
+__all__ = ["UsedKeys", "may_use_undeclared"]
 
 # Names that come from the clock or from a busy counter differ in every run, so the trials must end.
 TRIALS: Final = 2
+
+
+def may_use_undeclared(words: list[bytes]) -> bool:
+    """Whether a command, or one in a transaction or group, may use keys without naming them."""
+    commands = [words]
+    if (outer := row_of(words)) is not None and (outer.sent_as == "exec" or outer.name == "ew.group"):
+        with suppress(EverwriteError):  # the transaction reports it
+            commands = RespParser().feed(words[outer.commands_at])
+    return any(
+        "routed" in row.flags or "listing" in row.flags or (each is not words and _names_database(row, each))
+        for each in commands
+        if (row := row_of(each)) is not None
+    )
+
+
+def _names_database(row: Row, words: list[bytes]) -> bool:
+    return row.name == "move" or (row.name == "copy" and b"db" in map(bytes.lower, words[3:]))
 
 
 class UsedKeys:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from everwrite.errors import Unavailable
 from everwrite.server.requests.homes.broadcast import DRAIN_END, Broadcast
-from everwrite.server.requests.homes.forwarding import HomeForwarder
+from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
 from everwrite.server.requests.homes.homes import LOOK_SOON_SECONDS, MOVE_SECONDS, Homes
 from everwrite.server.requests.homes.moves import Move
 

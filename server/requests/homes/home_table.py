@@ -86,7 +86,7 @@ class HomeTable:
         self._drains: dict[str, Move] = {}
         self._routes: dict[bytes, int] = {}
         self._entries: dict[bytes, bytes] = {}
-        self._names: list[str] = []
+        self.names: list[str] = []  # of the homes, by their numbers
         self._buckets = self._lapsed = Buckets({})
         # By prefix: the move that this node has a lease for, and its end. They apply from the next `refresh`.
         self.leases: dict[bytes, tuple[Order, float]] = {}
@@ -132,7 +132,7 @@ class HomeTable:
         """The region that writes of a key have to wait for, or go to; None: they are for this one to carry out."""
         lapsed = self._leased and self._clock() >= self.expires_at
         number = (self._lapsed if lapsed else self._buckets).level_of(key)
-        return self._names[number] if number > HERE else None
+        return self.names[number] if number > HERE else None
 
     def home_of_all(self, keys: Iterable[bytes]) -> str | None:
         """The same of keys that are written together."""
@@ -411,11 +411,11 @@ class HomeTable:
             self.learn(msgspec.msgpack.decode(entry, type=Move) for entry in entries.values())
         before = self.numbers, self._routes, self._automatic, self.expires_at, self.guards
         rows, stand_in = self._rows(), self.drained().get(self.region, "")
-        self._names = ["", self.region, self.region]
-        self._names += sorted({stand_in, *map(self.writer_of, rows.values())} - {"", self.region})
+        self.names = ["", self.region, self.region]
+        self.names += sorted({stand_in, *map(self.writer_of, rows.values())} - {"", self.region})
         self.numbers = {prefix: self._number(move, stand_in) for prefix, move in rows.items()}
         if stand_in:
-            self.numbers[b""] = self._names.index(stand_in, ARRIVING + 1)
+            self.numbers[b""] = self.names.index(stand_in, ARRIVING + 1)
         self._automatic = [move for move in self._moves.values() if move.voters]
         self._leased = [m.prefix for m in self._automatic if self.numbers[m.prefix] == HERE and self.needs_leases]
         self.expires_at = min((self.leases[prefix][1] for prefix in self._leased), default=math.inf)
@@ -466,7 +466,7 @@ class HomeTable:
             return ARRIVING
         region = self.writer_of(move) or stand_in
         if region and region != self.region:
-            return self._names.index(region, ARRIVING + 1)
+            return self.names.index(region, ARRIVING + 1)
         waits = (
             self.has_late_writes(move) or self.lacks_adoption(move) or self._own_fences(move, self.open_fences(move))
         )

@@ -1,6 +1,6 @@
 """A node's live ownership table: it follows moves and drains, tells its subscribers, and passes them to other nodes.
 
-forwarding.py routes writes by it. mover.py and drain_switch.py change it.
+forwarding/ routes writes by it. mover.py and drain_switch.py change it.
 """
 
 from __future__ import annotations

@@ -9,7 +9,15 @@ import msgspec
 import trio
 
 from everwrite.errors import ProtocolError
-from everwrite.server.replication.leadership.outcomes import MESSAGES, Doubt, Recorded, is_sealed, judge, messages_of
+from everwrite.server.replication.leadership.outcomes import (
+    MESSAGES,
+    Doubt,
+    Recorded,
+    Verdict,
+    is_sealed,
+    judge,
+    messages_of,
+)
 from everwrite.server.replication.protocol.wire.request_kinds import REPLIES
 
 if TYPE_CHECKING:
@@ -24,6 +32,7 @@ RETRY_SECONDS: Final = 0.05
 ANSWER_SECONDS: Final = 0.5
 _QUESTION: Final = msgspec.msgpack.Decoder(tuple[int, list[int]])
 _ANSWER: Final = msgspec.msgpack.Decoder(Recorded)
+_End = Callable[[int, Verdict], object]  # takes a request's id and its verdict
 
 
 class ReplyRecovery:
@@ -61,7 +70,7 @@ class ReplyRecovery:
             doubts, waiting = self._doubts()
             async with trio.open_nursery() as nursery:
                 for (node, origin), each in doubts.items():
-                    nursery.start_soon(self._recover, node, origin, each)
+                    nursery.start_soon(self._recover, node, origin, each, self._end_batch)
             with trio.move_on_after(RETRY_SECONDS if waiting else float("inf")):
                 await self._woken.wait()
 
@@ -80,7 +89,21 @@ class ReplyRecovery:
                 found.setdefault((node, origin), []).append(doubt)
         return found, waiting
 
-    async def _recover(self, leader: str, origin: int, doubts: list[Doubt]) -> None:
+    async def verdict(self, leader: str, doubt: Doubt, deadline: float) -> Verdict | None:
+        """The outcome of a batch that another region has sent to a leader here; None if it is open at the deadline."""
+        found: dict[int, Verdict] = {}
+        with trio.move_on_at(deadline):
+            while not found:
+                if is_sealed(self._tenures.ledger, doubt) or leader in (self._remote.node, *self._neighbours()):
+                    await self._recover(leader, doubt.origin, [doubt], found.__setitem__)
+                if not found:
+                    await trio.sleep(RETRY_SECONDS)
+        return found.get(doubt.request)
+
+    def _end_batch(self, request: int, verdict: Verdict) -> None:
+        self._frontend.resolve(request - self._remote.request_base, verdict.replies, complete=verdict.complete)
+
+    async def _recover(self, leader: str, origin: int, doubts: list[Doubt], end: _End) -> None:
         requests = [doubt.request for doubt in doubts]
         answers = [Recorded(*self._tenures.replies.find(trio.current_time(), origin, requests))]
         nodes, payload = list(self._neighbours()), msgspec.msgpack.encode((origin, requests))
@@ -93,17 +116,17 @@ class ReplyRecovery:
                     answers.append(_ANSWER.decode(data))
                 except msgspec.DecodeError:
                     return
-                if self._resolve(doubts, answers):
+                if self._resolve(doubts, answers, end):
                     nursery.cancel_scope.cancel()
 
-        if not self._resolve(doubts, answers):
+        if not self._resolve(doubts, answers, end):
             async with trio.open_nursery() as nursery:
                 for node in nodes if final else [leader]:
                     nursery.start_soon(ask, node)
         if len(answers) > len(nodes):
-            self._resolve([doubt for doubt in doubts if doubt in final], answers, give_up=True)
+            self._resolve([doubt for doubt in doubts if doubt in final], answers, end, give_up=True)
 
-    def _resolve(self, doubts: list[Doubt], answers: list[Recorded], *, give_up: bool = False) -> bool:
+    def _resolve(self, doubts: list[Doubt], answers: list[Recorded], end: _End, *, give_up: bool = False) -> bool:
         """End the batches with a complete verdict, and remove them from `doubts`. Returns whether none is left."""
         for doubt in list(doubts):
             verdict = judge(self._tenures.ledger, doubt, answers)
@@ -113,8 +136,7 @@ class ReplyRecovery:
                 if is_sealed(self._tenures.ledger, doubt):
                     for record in messages_of(doubt, verdict, answers):
                         self._pubsub.recover(doubt.origin, record)
-                number = doubt.request - self._remote.request_base
-                self._frontend.resolve(number, verdict.replies, complete=verdict.complete)
+                end(doubt.request, verdict)
         return not doubts
 
     def _record_messages(self, request: int, index: int, timestamp: int, record: bytes) -> None:

@@ -1,7 +1,7 @@
 """Admission: the one place that decides what becomes of a parsed command. It changes no connection's state.
 
-The executor asks about the command that it is at. `Forwarder` and `Pipelined` ask about those behind it, which they
-send along; a command that is not admitted there stays in the input, and gets its verdict when the executor reaches it.
+The executor asks about the command that it is at. `Forwarder` asks about those behind it, which it sends along; a
+command that is not admitted there stays in the input, and gets its verdict when the executor reaches it.
 """
 
 cimport cython
@@ -74,10 +74,9 @@ cdef class Admission:
 
     # Whether the connection's user may run it, and the audit log need not record it.
     cdef bint authorizes(self, Connection* c, const Command* command, const Parser* p) noexcept nogil
-    # Resolve the keys of an authorized command, and say whether it may go along: to a node of this region or,
-    # with `to_home`, to its keys' home.
+    # Resolve the keys of an authorized command, and say whether it may go along.
     cdef bint admits_following(
-        self, const Connection* c, Parser* p, int database, const Command** command, bint to_home
+        self, const Connection* c, Parser* p, int database, const Command** command
     ) noexcept nogil
 
     # -- the current command, which the connection's parser holds. `level`: as `Levels.shared_level`.

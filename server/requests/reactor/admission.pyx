@@ -2,9 +2,10 @@
 
 cimport cython
 from libc.stdint cimport int64_t
-from libc.string cimport strcmp
+from libc.string cimport memcpy, strcmp
 
 from everwrite.crdt.databases cimport REGION_TAG_MASK, is_instance
+from everwrite.crdt.key_map cimport KeyTable
 from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
 from everwrite.server.commands.handlers.keyspace_commands cimport (
     ALL_DATABASES, count_takes_long, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
@@ -23,14 +24,14 @@ from everwrite.server.requests.reactor.disk_waits cimport repair_refusal
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.reactor.store_round cimport StoreRound
 from everwrite.server.requests.routing.key_admission cimport (
-    KEYS_ADMITTED, KEYS_CROSS_HOMES, KEYS_CROSS_SETS, KeyAdmission,
+    KEYS_ADMITTED, KEYS_AWAY, KEYS_CROSS_HOMES, KEYS_CROSS_SETS, KeyAdmission,
 )
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.peer_replies cimport TOO_LATE
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EXEC, Transactions
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Slice, buffer_slice
 from everwrite.util.decimals cimport parse_integer
 
 import secrets
@@ -120,8 +121,14 @@ cdef class Admission:
         return ADMIT_REFUSE
 
     cdef int resolve_keys(self, const Connection* c, Parser* p, int database, const Command** command) noexcept nogil:
-        cdef const char* refusal = store_keys(p, database, self.levels.databases, command)
+        cdef const KeyTable* table = self.levels.databases
+        cdef KeyTable senders
         cdef int selected = c.session.database
+        if c.batch.selects and command[0] != NULL and command[0].atomic:
+            # MOVE and COPY name their target as the client's region does.
+            senders, table = table[0], &senders
+            memcpy(senders.ids, c.batch.selectable, sizeof(senders.ids))
+        cdef const char* refusal = store_keys(p, database, table, command)
         if selected and command[0] != NULL and (command[0].keyed or command[0].family == Family.FAMILY_READ):
             if not is_instance(selected) and self.levels.databases.ids[selected] & REGION_TAG_MASK:
                 refusal = NOW_REGIONAL  # the client's node has yet to hear of it
@@ -137,15 +144,14 @@ cdef class Admission:
         return judge_command(self.policy, c, command, p).verdict == ALLOWED
 
     cdef bint admits_following(
-        self, const Connection* c, Parser* p, int database, const Command** command, bint to_home
+        self, const Connection* c, Parser* p, int database, const Command** command
     ) noexcept nogil:
         if command[0] == NULL or command[0].sweeps or self.resolve_keys(c, p, database, command) != ADMIT_RUN:
             return False
         if is_health_check(c, command[0], p):
             return False    # it asks about this node
-        if to_home:
-            return not command[0].may_block and self.keys.admits_at_home(c, command[0], p)
-        return self.keys.judge_declared(c, command[0], p) == KEYS_ADMITTED
+        cdef int keys = self.keys.judge_declared(c, command[0], p)
+        return keys == KEYS_ADMITTED or (keys == KEYS_AWAY and self.keys.routes.homes != NULL)
 
     cdef const char* _residency_refusal(
         self, const Connection* c, const Command* command, const Parser* p
@@ -173,11 +179,15 @@ cdef class Admission:
             if shed != NULL:
                 self.overdue += 1
                 return self._refuse(shed)
+        if c.batch.region and c.session.user.size and self.policy._find(buffer_slice(&c.session.user)) == NULL:
+            return ADMIT_RETURN     # it has overtaken its new user, whose rules a script or transaction needs
         keys = self.keys.judge_declared(c, command, &c.parser)
         if keys == KEYS_CROSS_SETS or keys == KEYS_CROSS_HOMES:
             return self._refuse(CROSSES_SETS if keys == KEYS_CROSS_SETS else CROSSES_HOMES)
         if command != NULL and (command.sweeps or command.run == run_dbsize) and self._needs_steps(c, command):
             return ADMIT_DEFER
+        if keys == KEYS_AWAY and self.keys.routes.homes != NULL and not c.pending.behind:
+            return ADMIT_RETURN if is_bound(c) else ADMIT_ROUTE
         if keys != KEYS_ADMITTED or (c.pending.behind and is_data_command(command, &c.parser)):
             return ADMIT_DEFER
         if c.pending.awaits > AWAITS_ATTEMPT:

@@ -8,7 +8,8 @@ A blocked client that was woken must get its element before any later command. W
 its keys, and other commands on them are parked behind it.
 
 A command that meets a damaged table waits in the same way, until the node has repaired it or another node leads.
-So does one that adds data to a nearly full disk, until it is its turn or compaction has made room for it.
+So does one that adds data to a nearly full disk, until it is its turn or compaction has made room for it, and
+one whose key is reserved for another region.
 """
 
 cimport cython
@@ -93,6 +94,8 @@ cdef class DiskWaits:
     cdef void park_missed(self, Connection* c, const Command* command, Slice following, int64_t began_ns) noexcept nogil
     # Park it if an earlier client claims a key of its parsed command, and return whether. Its own claim ends.
     cdef bint park_behind_claim(self, Connection* c, const Command* command) noexcept nogil
+    # Park it for a moment, because a key of its command is reserved. Returns whether it has.
+    cdef bint park_reserved(self, Connection* c) noexcept nogil
     # Park it if its command `is_paced` and has to wait. Returns whether it has.
     cdef bint park_paced(self, Connection* c) noexcept nogil
     # The same for one that has failed with `error` and no effect, because of `reported_damage` or a postponed write.

@@ -28,6 +28,7 @@ cdef enum DiskWaitTuning:
     # A write that is postponed is large, so repeating it costs much.
     ROOM_POLL_NS_MIN = 5_000_000
     ROOM_POLL_NS_MAX = 200_000_000
+    RESERVED_POLL_NS = 4_000_000
 
 
 cdef bint _park_until(DiskWaits waits, Connection* c, int64_t due_ns) noexcept nogil:
@@ -156,6 +157,10 @@ cdef class DiskWaits:
         if is_woken(c, command):
             _claim_keys(self, c, command, due_ns)
         return _park_until(self, c, due_ns)
+
+    cdef bint park_reserved(self, Connection* c) noexcept nogil:
+        c.disk.since_ns = c.disk.since_ns or monotonic_ns()
+        return _park_until(self, c, monotonic_ns() + RESERVED_POLL_NS)
 
     cdef bint park_paced(self, Connection* c) noexcept nogil:
         cdef int64_t now = monotonic_ns()

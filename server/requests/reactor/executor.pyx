@@ -96,10 +96,14 @@ cdef inline uint64_t _block_reads(Store store) noexcept nogil:
 
 
 cdef inline bint _waits_for_turn(Executor executor, Connection* c, const Command* command) noexcept nogil:
-    """Park the connection if its parsed command has to wait behind a woken client, or for its turn to add data."""
+    """Park the connection if its parsed command has to wait behind another client, or for its turn to add data."""
     if command != NULL and executor.disk_waits.claims.size and executor.disk_waits.park_behind_claim(c, command):
         return True
-    if command == NULL or not command.keyed or is_woken(c, command):
+    if command == NULL or not command.keyed:
+        return False
+    if executor.blocking.reservations.until_ns and executor.blocking.reservations.holds(c, command):
+        return executor.disk_waits.park_reserved(c)
+    if is_woken(c, command):
         return False
     executor.round.lock()
     return is_paced(executor.store, command) and executor.disk_waits.park_paced(c)
@@ -591,6 +595,8 @@ cdef class Executor:
         correct_disk_error(call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
         if self.blocking.queue_count and (changed or command.may_block):
             self.blocking.note_write(command, &c.parser)
+        if c.batch.region:
+            self.blocking.reservations.note(c, command, slice_of(c.output.data + first, c.output.size - first))
         if call.blocks and command.may_block:
             if not c.batch.token:
                 self._block(c, first)
@@ -701,7 +707,7 @@ cdef class Executor:
         """Let Python see to a command: no single node answers for all that it is about, or its session has to wait."""
         cdef bint goes_back = c.session.causal and carries_contexts(c)
         if c.batch.request_id and not goes_back and may_write(command_of(c.parser.args, c.parser.count)):
-            # Python may run it after this tenure or at a home, although its sender repeats it after the seal.
+            # Python may run it after this tenure, although its sender repeats it after the seal.
             return_batch(c, BATCH_WOULD_DEFER)
             return
         self.connections.begin_reply(c)

@@ -1,4 +1,4 @@
-"""Commands that another node of the region runs: taken here, run there, answered here.
+"""Commands that another node runs, of this region or of their keys' home: taken here, run there, answered here.
 
 Such a command (see routes.pxd) is gathered, as it was received, with those of other connections for the same node and
 context; a tick sends one batch to each. While there is no node for it, as during an election, it is *parked*. At the

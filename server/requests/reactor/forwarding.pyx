@@ -1,4 +1,4 @@
-"""Commands of keys that other nodes of the region answer for; forwarding.pxd says how."""
+"""Commands of keys that other nodes answer for; forwarding.pxd says how."""
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t
@@ -11,7 +11,8 @@ from everwrite.server.commands.resp.resp cimport (
 )
 from everwrite.server.requests.connections.buffer_budget cimport budget_exceeded
 from everwrite.server.requests.connections.connection cimport (
-    BATCH_NOT_SERVED, FLAG_CONTEXT, Connection, ServedBatch, Slot, buffer_reset, is_bound, is_dead, monotonic_ns,
+    BATCH_NOT_SERVED, FLAG_CONTEXT, FLAG_FOLLOWS, Connection, ServedBatch, Slot, buffer_reset, is_bound, is_dead,
+    monotonic_ns,
 )
 from everwrite.server.requests.connections.context cimport carries_contexts, has_context, put_command, strip_context
 from everwrite.server.requests.connections.counts cimport count_commands, note_command
@@ -169,8 +170,8 @@ cdef class Forwarder:
         cdef int64_t latest_ns = deadline_ns if firm else self.levels.latest_deadline(c)
         cdef const Command* command
         cdef Slot* slot
-        cdef int target, level, begun, partition, commands = 0, elsewhere = 0, first_target = 0, first_level = 0
-        cdef int database, commands_max = run_begins(c)
+        cdef int target, level, flags, begun, partition, commands = 0, elsewhere = 0, first_target = 0, first_level = 0
+        cdef int database, commands_max = run_begins(c), first_home = 0
         cdef bint wraps = has_context(c) and not carries_contexts(c), executes, alone
         cdef Slice text
         if not self.admission.may_read_ahead(c):
@@ -215,10 +216,11 @@ cdef class Forwarder:
             if commands == 0:
                 if store_keys(&self.scout, database, self.levels.databases, &command) != NULL:
                     break
-            elif not self.admission.admits_following(c, &self.scout, database, &command, False):
+            elif not self.admission.admits_following(c, &self.scout, database, &command):
                 break
             level = self.levels.level_of(c, command, &self.scout)
-            target = self.routes.route(command, &self.scout, level, c.batch.flags, 0)
+            flags = c.batch.flags | (FLAG_FOLLOWS if first_home else 0)
+            target = self.routes.route(command, &self.scout, level, flags, 0)
             partition = self.routes.partition
             alone = self._goes_alone(c, command, level)
             if alone and commands:
@@ -226,11 +228,15 @@ cdef class Forwarder:
             if target == TARGET_HERE:
                 target = 0
             if commands == 0:
-                first_target, first_level = target, level
+                first_target, first_level, first_home = target, level, self.routes.home
                 if target < 0:
                     target = TARGET_LATER   # also if the route has changed since `detour`
             elif (target < 0 and target != TARGET_LATER) or level > LEVEL_ALL:
                 break
+            elif first_home or self.routes.home:
+                # A home sees all that this region has run before, and this region what the home has.
+                if self.routes.home != first_home or level != first_level:
+                    break
             elif not self.routes.quorums.sharded and (target != first_target or level != first_level):
                 # Where every node holds every key, a pipeline runs in its order.
                 break
@@ -243,6 +249,9 @@ cdef class Forwarder:
                 break
             if begun != CACHED_REPLIED:
                 slot = new_slot(self.connections, c, command, level, partition, deadline_ns)
+                if slot != NULL:
+                    slot.latest_ns = latest_ns
+                    self.queue.note_home(slot, command, &self.scout)
                 if slot != NULL and wraps and not self.caching.lease:
                     slot.flags |= FLAG_CONTEXT
                     slot.in_session = c.session.causal and is_data_command(command, &self.scout)
@@ -250,7 +259,7 @@ cdef class Forwarder:
                 if slot == NULL or (begun != CACHED_HELD and not self.queue.enter(slot, text.data, text.size, target)):
                     free(slot)
                     break
-                slot.lease, slot.latest_ns = self.caching.lease, latest_ns
+                slot.lease = self.caching.lease
                 add_slot(self.connections, c, slot)
                 if begun == CACHED_HELD:
                     deliver(self.connections, slot, self.caching.reply.data, self.caching.reply.size)
@@ -288,6 +297,8 @@ cdef class Forwarder:
             return True
         if command.may_block and c.batch.token == 0:
             return True
+        if self.routes.home:
+            return command.divisible and self.routes.key_count > 1 and not self.routes.has_one_leader(self.routes.home)
         # It may have another target, or level, than a command that names only one of its keys.
         if self.routes.partition != PARTITION_ANY:
             return self.routes.key_count > 1 and self.levels.bucket_count > 0

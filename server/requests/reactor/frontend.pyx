@@ -39,11 +39,11 @@ from everwrite.server.requests.reactor.command_stats cimport CommandStats
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.executor cimport Executor
 from everwrite.server.requests.reactor.forwarding cimport Forwarder
-from everwrite.server.requests.reactor.pipelined cimport Pipelined
 from everwrite.server.requests.reactor.python_commands cimport PythonCommands
 from everwrite.server.requests.reactor.redirects cimport Redirects
 from everwrite.server.requests.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.requests.reactor.shedding cimport Shedding
+from everwrite.server.requests.routing.batch_exchange cimport BatchExchange
 from everwrite.server.requests.routing.blocking cimport Blocking, Waiter, WaitQueue
 from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.followers cimport Followers
@@ -121,7 +121,7 @@ cdef class Frontend:
     cdef readonly CommandStats command_stats
     cdef readonly object reply_counts, key_samples, key_spread, stalls
     cdef readonly Interpreter scripts
-    cdef readonly Pipelined pipelined
+    cdef readonly BatchExchange exchange
     cdef Connections connections
     cdef Levels levels
     cdef Leaders leaders
@@ -160,7 +160,7 @@ cdef class Frontend:
         self.levels = Levels(self.leaders, Watchdog() if watchdog is None else watchdog)
         self.frame = CallFrame(self.levels, host)
         self.leaders.last_led = max(store.keyspace.last_timestamp(), 1)
-        self.routes = Routes(self.quorums, self.leaders)
+        self.routes = Routes(self.levels)
         self.reads = QuorumReads(store, self.connections, self.levels, self.leaders, peers)
         self.replies = HeldReplies(store, self.connections, self.levels, self.leaders, syncer)
         self.followers = Followers(self.replies)
@@ -171,7 +171,7 @@ cdef class Frontend:
             encode_token,
         )
         self.forwarder = self.executor.forwarder
-        self.pipelined = Pipelined(self.executor)
+        self.exchange = self.forwarder.exchange
         self.events = self.executor.events
         self.admission = self.executor.admission
         self.evictor = self.executor.evictions.evictor
@@ -238,7 +238,7 @@ cdef class Frontend:
                     more = True
                 self._notice_stall(began)
                 self.reads.send()
-                self.forwarder.exchange.send()
+                self.exchange.send()
                 self.blocking.poll()
                 self.blocking.send()
             self._notice_stall(began)
@@ -252,9 +252,9 @@ cdef class Frontend:
 
     cdef object _set_alarm(self):
         cdef int64_t now = monotonic_ns(), at
-        if self.expire_ns == 0 and (self._waiting() or self.forwarder.exchange.shared.parts):
+        if self.expire_ns == 0 and (self._waiting() or self.exchange.shared.parts):
             self.expire_ns = now + EXPIRE_INTERVAL_NS
-        at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.exchange.due_ns))
+        at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.exchange.due_ns))
         at = _earlier(at, _earlier(self.connections.recheck_ns, self.executor.disk_waits.due_ns))
         at = _earlier(at, self.evictor.retry_ns)
         # An alarm that comes too early costs less than setting it each time.
@@ -285,7 +285,7 @@ cdef class Frontend:
             self.connections.wake_up()
         self.replies.expire(now)
         self.replies.release()
-        self.forwarder.exchange.shared.split_waiting(now)
+        self.exchange.shared.split_waiting(now)
         self._settle()
 
     cdef object _reroute(self):
@@ -302,7 +302,7 @@ cdef class Frontend:
             # Before forwarded replies leave, so that their clients' next messages cannot overtake these.
             self.events.release()
             self._notice_stall(self.expire_ns)
-            self.forwarder.exchange.send()
+            self.exchange.send()
             self.blocking.send()
             if self.connections.ready.size or self.connections.draining:
                 self.connections.wake_up()
@@ -532,6 +532,16 @@ cdef class Frontend:
         """Say which keys are written in which region; see `Levels.set_homes`."""
         self.levels.set_homes(homes)
 
+    def set_home_routes(self, list tables not None, obstacle):
+        """Forward writes to their homes from now on; see `Routes.set_homes`.
+
+        `obstacle(keys)` gives the error reply for a command that has waited in vain, and whether to wait longer.
+        """
+        self.routes.set_homes(tables)
+        self.forwarder.queue.home_obstacle = obstacle
+        self._reroute()
+        self._settle()
+
     def set_home_leases(self, lapsed, until_ns):
         """Say when the leases of this region's homes end; see `Levels.set_home_leases`."""
         self.levels.set_home_leases(lapsed, until_ns)
@@ -639,7 +649,7 @@ cdef class Frontend:
     def set_tenures(self, dict tenures not None):
         """Give (origin, start) of each member's newest tenure, by member number. Call it before `set_leaders`."""
         if self.executor.reply_log is not None:
-            self.forwarder.exchange.tenures, self.leaders.tenure = tenures, tenures.get(0, (0, 0))[1]
+            self.exchange.tenures, self.leaders.tenure = tenures, tenures.get(0, (0, 0))[1]
 
     @property
     def syncer(self):
@@ -664,13 +674,15 @@ cdef class Frontend:
             return self.quorums.serves(key)
         return target == TARGET_HERE
 
-    def targets(self, list keys not None, int level=LEVEL_ONE):
-        """For each key the number of the member that its commands go to now: 0 this node, -1 when there is none."""
+    def targets(self, list keys not None, int level=LEVEL_ONE, *, bint writes=False):
+        """For each key the number of the member that its reads or `writes` go to now: 0 this node, -1 none."""
         cdef int target
         self.leaders.check()
         found = []
         for key in keys:
-            target = self.routes.route_key(bytes_slice(key), min(level, LEVEL_ALL))
+            target = self.routes.route_home(bytes_slice(key)) if writes else TARGET_HERE
+            if target == TARGET_HERE:
+                target = self.routes.route_key(bytes_slice(key), min(level, LEVEL_ALL))
             found.append(0 if target == TARGET_HERE else max(target, -1))
         return found
 
@@ -706,14 +718,14 @@ cdef class Frontend:
         """
         try:
             if not self.blocking.answered(number, replies):
-                self.forwarder.exchange.answered(number, replies, more, refused)
+                self.exchange.answered(number, replies, more, refused)
         finally:
             self._settle()
 
     def forward_lost(self, uint64_t number, *, bint sent):
         """The batch `number` gets no answer (any more). `sent`: its commands may have been run."""
         if not self.blocking.answered(number, b""):
-            self.forwarder.exchange.lost(number, sent)
+            self.exchange.lost(number, sent)
         self._settle()
 
     def unanswered(self):
@@ -721,17 +733,17 @@ cdef class Frontend:
 
         `commands`: (index, partition mask, whether it writes) of those that wait and may have run.
         """
-        return self.forwarder.exchange.unanswered()
+        return self.exchange.unanswered()
 
     def resolve(self, uint64_t number, dict replies not None, *, bint complete):
         """End a batch with `replies`, by index. If `complete`, its other commands had no effect, and run again."""
-        self.forwarder.exchange.resolve(number, replies, complete)
+        self.exchange.resolve(number, replies, complete)
         self._settle()
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
                       bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False,
                       uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0, selectable=(), gate=None,
-                      after=None, bytes clients not None=b""):
+                      after=None, bytes clients not None=b"", int region=0):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -751,16 +763,17 @@ cdef class Frontend:
         `gate`: a `MessageGate` for the commands' messages and keyspace events.
         `after`: with a `trace`, the positions of a session, which scripts record in the keys that they change.
         `clients`: where each client's commands end, so that the batch can be split; see routing/shared_batches.pxd.
+        `region`: a positive number for the region of its clients, if that is another one.
         """
         cdef ServedBatch batch
         cdef Connection* c
         if selectable and (len(selectable) != DATABASES or not all([is_database_id(each) for each in selectable])):
             raise ValueError(f"not the ids of {DATABASES} databases: {selectable[:20]}")
         if flags & FLAG_BLOCKING:
-            self.blocking.serve(token, level, flags, text)
+            self.blocking.serve(token, level, flags, text, region)
             return True
         memset(&batch, 0, sizeof(batch))
-        batch.token, batch.flags, batch.timeout_ns = token, flags, timeout_ns
+        batch.token, batch.flags, batch.timeout_ns, batch.region = token, flags, timeout_ns, region
         batch.roams, batch.traced = roams or flags & FLAG_RELAY, trace is not None
         if self.executor.reply_log is not None:
             batch.request_id, batch.tenure = request_id, tenure
@@ -782,7 +795,7 @@ cdef class Frontend:
         if not intact:
             self.connections.drop(c)
             raise MemoryError("out of memory")
-        self.forwarder.exchange.shared.add(c, text, clients)
+        self.exchange.shared.add(c, text, clients)
         return True
 
     def cancel(self, uint64_t token):

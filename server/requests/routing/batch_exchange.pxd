@@ -36,7 +36,9 @@ cdef class BatchExchange:
     cdef int _hand_out(self) except -1
     cdef bint _wave_holds(self, int64_t now) noexcept
     cdef bint _follows_writes(self, const Batch* batch, int64_t now) noexcept nogil
+    cdef int64_t _next_departure(self, const Batch* batch) noexcept nogil
     cdef int _send(self, Batch* batch, int64_t now) except -1
+    cdef int _send_away(self, Batch* batch, int flags) except -1
     cdef int _take_replies(self, Batch* batch, Slice replies) noexcept nogil
     cdef void _take_returned(self, Batch* batch, size_t end, int refusal) noexcept nogil
     cdef bint _take_reply(self, Batch* batch, size_t index, Slice reply) noexcept nogil

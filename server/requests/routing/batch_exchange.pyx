@@ -24,6 +24,7 @@ from everwrite.server.requests.routing.peer_replies cimport (
     OUTCOME_DEPOSED, OUTCOME_NOT_RUN, OUTCOME_READ_TIMEOUT, OUTCOME_UNROUTED, outcome_of,
 )
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
+from everwrite.server.requests.routing.routes cimport FIRST_AWAY, member_bit
 from everwrite.server.requests.routing.shared_batches cimport MARK, MARK_BYTES, SharedBatches, list_clients
 from everwrite.server.requests.routing.waves cimport GATHER_NS, Waves
 from everwrite.util.arguments cimport bytes_slice
@@ -36,6 +37,7 @@ cdef enum:
     PAIR_BYTES = 4                      # of the header of an array of two
     GATHER_COMMANDS = 256               # a batch of this many writes is not held back
     SLOTS_AHEAD = 4                     # prefetch distance
+    AWAY_GATHER_NS = 2_000_000          # between two batches to a node of another region
 
 cdef dict _REFUSALS = {
     BATCH_ACCEPTED: "",
@@ -60,7 +62,7 @@ cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:
 
 cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
     """Whether a batch is worth holding back for more commands. Reads, calls and returned commands never wait."""
-    return not (batch.reads or batch.lane or batch.flags & FLAG_CALL) and batch.member >= 0 and (
+    return not (batch.reads or batch.lane or batch.flags & FLAG_CALL) and 0 <= batch.member < FIRST_AWAY and (
         batch.count < GATHER_COMMANDS
     )
 
@@ -108,6 +110,9 @@ cdef class BatchExchange:
         batch = self.queue.batches
         while batch != NULL:
             if batch.state != BATCH_OPEN:
+                batch = batch.next
+            elif batch.member >= FIRST_AWAY and now < (due := self._next_departure(batch)):
+                self.due_ns = min(self.due_ns, due) if self.due_ns else due
                 batch = batch.next
             elif _may_grow(batch) and now < _held_until(batch) and (held or self._follows_writes(batch, now)):
                 due = min(_held_until(batch), self.waves.until_ns) if held else _held_until(batch)
@@ -166,6 +171,16 @@ cdef class BatchExchange:
             before = before.next
         return False
 
+    cdef int64_t _next_departure(self, const Batch* batch) noexcept nogil:
+        """When a batch may leave for another region. Each costs both regions some requests, whatever its size."""
+        cdef const Batch* before = self.queue.batches
+        cdef int64_t due_ns = 0
+        while before != NULL:
+            if before.state == BATCH_SENT and before.member == batch.member and before.sent_ns <= batch.opened_ns:
+                due_ns = max(due_ns, before.sent_ns + AWAY_GATHER_NS)
+            before = before.next
+        return due_ns
+
     cdef int _send(self, Batch* batch, int64_t now) except -1:
         cdef int64_t left = batch.deadline_ns - monotonic_ns()
         cdef int flags = batch.flags & ~FLAG_RELAY | (FLAG_PACED if batch.lane == LANE_PACED else 0)
@@ -178,6 +193,8 @@ cdef class BatchExchange:
             return 0
         batch.state = BATCH_SENT
         batch.sent_ns = now
+        if batch.member >= FIRST_AWAY:
+            return self._send_away(batch, flags)
         # The target gives up first: it can say more than that it hasn't answered.
         left = left - left // 10 if left > 1_000_000 else 1_000_000
         self.queue.counters.batches += 1
@@ -218,6 +235,38 @@ cdef class BatchExchange:
             list_clients(batch),
         )
         return 0
+
+    cdef int _send_away(self, Batch* batch, int flags) except -1:
+        cdef int64_t latest_ns = batch.slots[0].latest_ns
+        cdef size_t i
+        for i in range(batch.count):
+            latest_ns = min(latest_ns, batch.slots[i].latest_ns)
+        self.queue.counters.batches += 1
+        self.peers.send_batch(
+            batch.number, batch.member, batch.level, batch.protocol, latest_ns - batch.sent_ns, batch.count,
+            PyBytes_FromStringAndSize(<const char*>batch.text.data, batch.text.size), flags | FLAG_RECORD_READS,
+            batch.lane != LANE_UNRECORDED,
+        )
+        return 0
+
+    def commands_of(self, uint64_t number):
+        """(index, keys, whether it writes) of the commands of a batch that was sent, which lack their replies."""
+        cdef Batch* batch = batch_find(self.queue.batches, number)
+        cdef size_t i
+        found = []
+        for i in range(batch.count if batch != NULL else 0):
+            if batch.slots[i] != NULL:
+                found.append((i, self.queue.keys_of(batch, batch.slots[i]), batch.slots[i].writes))
+        return found
+
+    def is_abandoned(self, uint64_t number):
+        """Whether a batch that was sent has a command that is not to run any more."""
+        cdef Batch* batch = batch_find(self.queue.batches, number)
+        cdef size_t i
+        for i in range(batch.count if batch != NULL else 0):
+            if batch.slots[i] == NULL or self.queue.is_abandoned(batch.slots[i]):
+                return True
+        return batch == NULL
 
     def answered(self, uint64_t number, bytes replies not None, bint more, str refused):
         """Take replies to a batch; see `Frontend.forwarded`."""
@@ -359,8 +408,7 @@ cdef class BatchExchange:
                 slot.returned = True    # it must not overtake its client's writes whose outcome is unknown
             elif slot != NULL:
                 batch.slots[i] = NULL
-                if batch.member > 0:
-                    slot.tried |= <uint64_t>1 << batch.member
+                slot.tried |= member_bit(batch.member)
                 self.queue.route_again(batch, slot)
 
     cdef bint _take_reply(self, Batch* batch, size_t index, Slice reply) noexcept nogil:
@@ -368,7 +416,7 @@ cdef class BatchExchange:
         cdef Slot* slot = batch.slots[index]
         batch.slots[index] = NULL
         if slot != NULL and slot.in_doubt and _was_not_run(reply):
-            slot.tried |= <uint64_t>1 << batch.member
+            slot.tried |= member_bit(batch.member)
             self.queue.route_again(batch, slot)
         elif slot != NULL:
             if slot.lease or (slot.writes and self.caching.active):

@@ -7,7 +7,8 @@ client's node alone decides on timeouts.
 
 An attempt for another node that finds nothing is answered `-BLOCKS ticket timeout_ms retry`, with `retry` in
 hexadecimal. The *ticket* is the time of the first attempt, and orders the waiters of a key. A waiter that would
-consume something has the key's *turn* until its attempt arrives; the next one is woken after that.
+consume something has the key's *turn* until its attempt arrives; the next one is woken after that. The attempt of
+another region takes a round trip, so its turn is short, and a reservation keeps its element from other blocked clients.
 
 The waiters of a queue have the same *condition*, so a write tries only the first: if that one would still block, the
 key has nothing for the others. A stream has one queue per consumer group, and one per ID that XREAD waits behind.
@@ -25,6 +26,7 @@ from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.reservations cimport Reservations
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -40,11 +42,18 @@ cdef struct WaitLink:
     void* queue                         # borrowed from `queues`
 
 
+# Until when a client's attempt waits for its home, at most `latest_ns`. After that the client is blocked.
+cdef int64_t attempt_deadline(
+    const Connection* c, const Command* command, const Parser* parsed, int64_t latest_ns
+) noexcept nogil
+
+
 @cython.final
 cdef class Waiter:
     cdef Connection* connection         # of a client of this node; else `token` names another node's request
     cdef uint64_t token
     cdef bint relays                    # that request may be passed on
+    cdef int region                     # as `ServedBatch.region`
     cdef bytes text                     # the command, in client form
     cdef list words                     # the same in stored form
     cdef list keys
@@ -79,6 +88,7 @@ cdef class Blocking:
     cdef Connections connections
     cdef Levels levels
     cdef Routes routes
+    cdef Reservations reservations
     cdef CallFrame frame
     cdef object peers                   # see `Frontend`
     cdef uint8_t kinds[COMMANDS_MAX]
@@ -128,6 +138,7 @@ cdef class Blocking:
     cdef bint lags(self) noexcept
 
     cdef void _block_remotely(self, Connection* c) noexcept with gil
+    cdef bint _block_without_home(self, Connection* c) noexcept with gil
     cdef Waiter _waiter(self, bytes text, int database, int64_t ticket)
     cdef int _target(self, Waiter waiter) except? -9
     cdef bint _may_lack_writes(self, Waiter waiter) except -1

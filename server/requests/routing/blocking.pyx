@@ -7,6 +7,7 @@ from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp
 
 from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
+from everwrite.crdt.key_map cimport view_of
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM
 from everwrite.keys.atomic cimport atomic_begin, atomic_rollback
 from everwrite.keys.changes.change_cursor cimport ChangeCursor, user_key_hash
@@ -32,9 +33,12 @@ from everwrite.server.requests.routing.batches cimport next_batch_number
 from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP
 from everwrite.server.requests.routing.levels cimport Levels
-from everwrite.server.requests.routing.peer_replies cimport OUTCOME_BLOCKS, OUTCOME_UNROUTED, outcome_of
+from everwrite.server.requests.routing.peer_replies cimport (
+    OUTCOME_BLOCKS, OUTCOME_NO_HOME, OUTCOME_UNROUTED, outcome_of,
+)
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
-from everwrite.server.requests.routing.routes cimport TARGET_HERE, Routes
+from everwrite.server.requests.routing.reservations cimport Reservations
+from everwrite.server.requests.routing.routes cimport FIRST_AWAY, TARGET_HERE, Routes, member_bit
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, put_bytes, put_u64,
@@ -67,7 +71,7 @@ cdef enum Trial:
 KEY_POLL_NS = 200_000
 # How long a turn lasts without an attempt: the waiter that was woken has probably left.
 TURN_NS = 250_000_000
-# The same for a key whose home is another region, where the attempts go.
+# The same where the attempt has to cross regions.
 AWAY_TURN_NS = 20_000_000
 cdef int64_t TIMEOUT_MS_MAX = <int64_t>1 << 42  # longer ones do not fit in nanoseconds, and never end
 
@@ -105,6 +109,29 @@ cdef Slice _read_option(const Slice* args, size_t count, const char* name) noexc
             value = args[at + 1]
         at += 3 if is_word(args[at], b"GROUP") else 1 if is_word(args[at], b"NOACK") else 2
     return value
+
+
+cdef int64_t attempt_deadline(
+    const Connection* c, const Command* command, const Parser* parsed, int64_t latest_ns
+) noexcept nogil:
+    if c.blocking.ticket:
+        return min(latest_ns, c.blocking.until_ns or latest_ns)
+    if is_word(parsed.args[0], b"XREADGROUP") and _read_option(parsed.args, parsed.count, b"BLOCK").size == 0:
+        return latest_ns
+    return 0
+
+
+cdef object _timeout_ms_of(list words):
+    """The timeout of a blocking command that writes. Raises ValueError if it has none."""
+    cdef bytes name = words[0].lower()
+    cdef Slice* args
+    if name != b"xreadgroup":
+        return float(words[1 if name.endswith(b"mpop") else len(words) - 1]) * 1000
+    args = bytes_slices(words)
+    try:
+        return int(slice_bytes(_read_option(args, len(words), b"BLOCK")))
+    finally:
+        free(args)
 
 
 cdef inline uint64_t _group_tag(Slice group) noexcept nogil:
@@ -181,6 +208,7 @@ cdef class Blocking:
         self.connections = connections
         self.levels = levels
         self.routes = routes
+        self.reservations = Reservations()
         self.clients, self.served, self.sent, self.unplaced, self.queues, self.turns = {}, {}, {}, {}, {}, {}
         self.timeouts = []
         self.outbox = deque()
@@ -226,8 +254,10 @@ cdef class Blocking:
     cdef void resume(self, Connection* c) noexcept nogil:
         cdef int outcome = outcome_of(buffer_slice(&c.captured))
         # A client that is already blocked outlasts an election.
-        if outcome == OUTCOME_BLOCKS or (outcome == OUTCOME_UNROUTED and c.blocking.ticket):
+        if outcome == OUTCOME_BLOCKS or (outcome in (OUTCOME_UNROUTED, OUTCOME_NO_HOME) and c.blocking.ticket):
             self._block_remotely(c)
+            return
+        if outcome == OUTCOME_NO_HOME and self._block_without_home(c):
             return
         pending_await(c, AWAITS_NOTHING)
         if put_bytes(&c.output, c.captured.data, c.captured.size) < 0:
@@ -247,6 +277,21 @@ cdef class Blocking:
             self.connections.drop(c)
             return
         self.block(c, ticket, timeout_ms, bytes_slice(retry))
+
+    cdef bint _block_without_home(self, Connection* c) noexcept with gil:
+        """Block a client whose first attempt has not reached its home. False: its command does not block."""
+        cdef bytes text = slice_bytes(buffer_slice(&c.blocking.attempt))
+        try:
+            timeout_ms = _timeout_ms_of(self._waiter(text, c.session.database, 0).words)
+        except (ValueError, MemoryError):
+            return False
+        if not 0 <= timeout_ms < TIMEOUT_MS_MAX:
+            return False
+        buffer_reset(&c.captured)
+        # The attempt has taken a request timeout.
+        left_ms = timeout_ms and max(1, int(timeout_ms) - self.levels.timeout_ns // 1_000_000)
+        self.block(c, unix_ns(), int(left_ms), empty_slice())
+        return True
 
     cdef void block(self, Connection* c, int64_t ticket, int64_t timeout_ms, Slice retry) noexcept with gil:
         cdef Waiter waiter = None
@@ -315,7 +360,11 @@ cdef class Blocking:
     cdef int _target(self, Waiter waiter) except? -9:
         """The member that runs a waiter's command, or NOWHERE."""
         self.routes.leaders.check()
-        cdef int target = self.routes.route_key(bytes_slice(waiter.keys[0]), waiter.level)
+        cdef int target = TARGET_HERE
+        if waiter.command.family == FAMILY_WRITE and self.routes.homes != NULL:
+            target = self.routes.route_home(bytes_slice(waiter.keys[0]))
+        if target == TARGET_HERE:
+            target = self.routes.route_key(bytes_slice(waiter.keys[0]), waiter.level)
         return HERE if target == TARGET_HERE else target if target > 0 else NOWHERE
 
     cdef bint _may_lack_writes(self, Waiter waiter) except -1:
@@ -328,7 +377,10 @@ cdef class Blocking:
     cdef int _place(self, Waiter waiter, bint fresh) except -1:
         """Start or move a wait. `fresh`: its attempt has just run here."""
         cdef int target = HERE if fresh else self._target(waiter), flags = FLAG_BLOCKING
+        cdef int database = waiter.database
         self.unplaced.pop(waiter, None)
+        if target == NOWHERE and waiter.region:
+            return self._finish(waiter, b"", "this node does not serve the key")
         if target == NOWHERE:
             return self._retry_later(waiter)
         if target == waiter.place:
@@ -341,13 +393,15 @@ cdef class Blocking:
             return self._enqueue(waiter, fresh)
         if waiter.connection == NULL and not waiter.relays:
             return self._finish(waiter, b"", "this node does not serve the key")
-        if waiter.connection != NULL and self.routes.leaders.relays >> target & 1:
+        if waiter.connection != NULL and self.routes.leaders.relays & member_bit(target):
             flags |= FLAG_RELAY
+        if target >= FIRST_AWAY:
+            database = view_of(self.levels.databases, database)
         waiter.place = target
         waiter.number = next_batch_number()
         self.sent[waiter.number] = waiter
-        header = _HEADER.pack(waiter.ticket, min(waiter.database, <int>DATABASES), waiter.placed)
-        text = header + (_INSTANCE.pack(waiter.database) if is_instance(waiter.database) else b"") + waiter.text
+        header = _HEADER.pack(waiter.ticket, min(database, <int>DATABASES), waiter.placed)
+        text = header + (_INSTANCE.pack(database) if is_instance(database) else b"") + waiter.text
         waiter.placed = True
         batch = waiter.number, target, waiter.level, 2, REQUEST_NS, 1, text, flags
         self.outbox.append((self.peers.send_batch, batch))
@@ -449,6 +503,8 @@ cdef class Blocking:
         """Members have other numbers: the new one of each by its old one, -1 for one that is gone."""
         cdef Waiter waiter
         for waiter in list(self.sent.values()):
+            if waiter.place >= FIRST_AWAY:
+                continue
             waiter.place = moved[waiter.place] if waiter.place < len(moved) else NOWHERE
             if waiter.place <= HERE:
                 waiter.place = NOWHERE
@@ -570,9 +626,13 @@ cdef class Blocking:
             trial = TRIAL_PROCEEDS if queue.condition is None else self._try_command(waiter, queue)
             if trial == TRIAL_BLOCKS:
                 break
-            if trial == TRIAL_PROCEEDS and self._wake(waiter) and writes and not _is_empty_queue(queue):
+            if trial != TRIAL_PROCEEDS or not (self._wake(waiter) and writes):
+                continue
+            if waiter.region:
+                self.reservations.reserve_element(queue.key_hash, waiter.region)
+            if not _is_empty_queue(queue):
                 queue.in_turn = True
-                return self._serve_after(queue, AWAY_TURN_NS if self.levels.homes.level(key) > 1 else TURN_NS)
+                return self._serve_after(queue, AWAY_TURN_NS if waiter.region or self.levels.is_away(key) else TURN_NS)
         return 0
 
     cdef int _serve_after(self, WaitQueue queue, int64_t delay_ns) except -1:
@@ -703,7 +763,7 @@ cdef class Blocking:
 
     # -- other nodes
 
-    def serve(self, uint64_t token, int level, int flags, bytes text not None):
+    def serve(self, uint64_t token, int level, int flags, bytes text not None, int region):
         """Start another node's wait. `on_served` is called once, when it ends."""
         cdef Waiter waiter = None
         cdef bint placed = False
@@ -718,7 +778,7 @@ cdef class Blocking:
         if waiter is None:
             self.outbox.append((self.peers.on_served, (token, MALFORMED, False, "", 0)))
             return
-        waiter.token = token
+        waiter.token, waiter.region = token, region
         waiter.placed = placed
         waiter.level = min(level, LEVEL_LOCAL_QUORUM)
         waiter.relays = flags & FLAG_RELAY

@@ -4,11 +4,14 @@ Invariants: each slot is in exactly one batch until it is done; then it belongs 
 The slots of one connection and key that aren't done are in one batch, in order, with no other connection's among them:
 whatever is sent again, commands of one key never overtake each other. That holds because a batch is routed anew as a
 whole and those of one key go the same way; a command with keys that may go different ways is a run of its own.
+
+A batch that was sent to another region has no deadline here: `HomeForwarder` ends it once it knows its outcome.
 """
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
+from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Slot
 from everwrite.server.requests.connections.connections cimport Connections
@@ -54,10 +57,16 @@ cdef class ForwardQueue:
     cdef bint gathered_writes           # since the last `send`
     cdef int64_t retry_ns               # when what is parked is tried again
     cdef ForwardCounters counters
+    cdef object home_obstacle           # see `Frontend.set_home_routes`
 
     cdef bint enter(self, Slot* slot, const uint8_t* text, size_t size, int member) noexcept nogil
     cdef void account(self, Batch* batch) noexcept nogil
     cdef void refuse(self, Batch* batch, const char* text) noexcept nogil
+    # Give a slot the patience for a home, if the command that was routed last needs one.
+    cdef void note_home(self, Slot* slot, const Command* command, const Parser* p) noexcept nogil
+    # Whether a command is not to run, because its client has left. A blocked one that has is dropped.
+    cdef bint is_abandoned(self, const Slot* slot) noexcept nogil
+    cdef list keys_of(self, const Batch* batch, const Slot* slot)
     cdef object partition_mask(self, const Batch* batch, const Slot* slot)
     cdef int expire(self, int64_t now) except -1
     # Routes have changed: look for another place for what is parked, and for reads at members that are unreachable.
@@ -76,3 +85,4 @@ cdef class ForwardQueue:
     cdef bint _can_repeat(self, const Slot* slot) noexcept nogil
     cdef void _move_reads(self) noexcept nogil
     cdef void _retry_parked(self) noexcept nogil
+    cdef bint _expire_homed(self, Batch* batch, size_t index, int64_t now) noexcept with gil

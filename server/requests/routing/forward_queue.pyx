@@ -4,32 +4,36 @@ cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
-from everwrite.server.commands.resp.resp cimport Parsed, parser_free, parser_init, parser_next, parser_restart
+from everwrite.server.commands.resp.resp cimport Parsed, Parser, parser_free, parser_init, parser_next, parser_restart
 from everwrite.server.requests.connections.buffer_budget cimport budget_charge
-from everwrite.server.requests.connections.client cimport session_note_targets
+from everwrite.server.requests.connections.client cimport session_note_away, session_note_targets
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_CALL, FLAG_CONTEXT, Connection, Slot, input_prepend, monotonic_ns,
+    AWAITS_ATTEMPT, FLAG_CALL, FLAG_CONTEXT, FLAG_FOLLOWS, Connection, Slot, input_prepend, monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts, put_command, strip_context
 from everwrite.server.requests.connections.databases cimport ALREADY_STORED, stored_command
 from everwrite.server.requests.connections.pending cimport pending_retry
 from everwrite.server.requests.connections.slots cimport answer, flush_waiting, slots_leave
+from everwrite.server.requests.connections.tls cimport peer_closed
 from everwrite.server.requests.routing.batches cimport (
     BATCH_OPEN, BATCH_PARKED, BATCH_SENT, Batch, batch_add, batch_bytes, batch_for, batch_free, batch_unlink,
 )
+from everwrite.server.requests.routing.blocking cimport attempt_deadline
 from everwrite.server.requests.routing.caching cimport Caching
 from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.peer_replies cimport GONE, UNSERVED
 from everwrite.server.requests.routing.quorum_reads cimport REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL
 from everwrite.server.requests.routing.routes cimport (
-    TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes,
+    FIRST_AWAY, TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes, member_bit,
 )
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, slice_of
 
 cdef enum:
     RETRY_NS = 20_000_000               # until what nobody would run is tried again
+    HOME_PATIENCE = 6                   # request timeouts; by default they outlast a failover
 
 cdef const char* SCATTERED = (
     b"-UNAVAILABLE the command's keys are being moved to different nodes; nothing was done: try again "
@@ -99,7 +103,9 @@ cdef class ForwardQueue:
         self.gathered_writes |= slot.writes
         if member < 0 and not self.retry_ns:
             self.retry_ns = monotonic_ns() + RETRY_NS
-        if slot.writes and slot.connection != NULL and member >= 0:
+        if slot.writes and slot.connection != NULL and member >= FIRST_AWAY:
+            session_note_away(slot.connection, member)
+        elif slot.writes and slot.connection != NULL and member >= 0:
             session_note_targets(slot.connection, slot.connection.session.wrote_at | <uint64_t>1 << member)
         self.account(batch)
         return True
@@ -122,22 +128,44 @@ cdef class ForwardQueue:
                 answer(self.connections, slot, text)
         self._free_batch(batch)
 
-    cdef object partition_mask(self, const Batch* batch, const Slot* slot):
+    cdef void note_home(self, Slot* slot, const Command* command, const Parser* p) noexcept nogil:
+        cdef int64_t latest_ns = slot.deadline_ns + (HOME_PATIENCE - 1) * self.levels.timeout_ns
+        if slot.homed or not self.routes.homed:
+            return
+        slot.homed = True
+        if slot.connection.pending.awaits == AWAITS_ATTEMPT:
+            latest_ns = attempt_deadline(slot.connection, command, p, latest_ns)
+        slot.latest_ns = max(slot.deadline_ns, latest_ns if slot.patient else 0)
+
+    cdef bint is_abandoned(self, const Slot* slot) noexcept nogil:
+        cdef Connection* c = slot.connection
+        if c != NULL and slot.homed and c.pending.awaits == AWAITS_ATTEMPT and peer_closed(c):
+            self.connections.drop(c)
+            return True
+        return c == NULL
+
+    cdef list keys_of(self, const Batch* batch, const Slot* slot):
         cdef size_t consumed = 0
         cdef const Command* command
         cdef KeyWalk walk
-        cdef object mask = 0
-        if slot.partition >= 0:
-            return 1 << <object>slot.partition
+        cdef list keys = []
         try:
             parser_next(&self.rereader, batch.text.data + slot.start, slot.size, &consumed)
             command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED, self.levels.databases)
             if is_data_command(command, &self.rereader):
                 walk = keys_begin(command, self.rereader.args, self.rereader.count)
                 while keys_next(&walk):
-                    mask |= 1 << <object>self.routes.quorums.ring_partition(walk.key)
+                    keys.append(slice_bytes(walk.key))
         finally:
             parser_restart(&self.rereader)
+        return keys
+
+    cdef object partition_mask(self, const Batch* batch, const Slot* slot):
+        cdef object mask = 0
+        if slot.partition >= 0:
+            return 1 << <object>slot.partition
+        for key in self.keys_of(batch, slot):
+            mask |= 1 << <object>self.routes.quorums.ring_partition(bytes_slice(key))
         return mask or 1
 
     cdef int expire(self, int64_t now) except -1:
@@ -237,8 +265,8 @@ cdef class ForwardQueue:
             if slot.overtaken:
                 answer(self.connections, slot, READ_OVERTAKEN)
                 continue
-            if batch.member > 0 and elsewhere:
-                slot.tried |= <uint64_t>1 << batch.member
+            if elsewhere:
+                slot.tried |= member_bit(batch.member)
             self.route_again(batch, slot)
         self._free_batch(batch)
 
@@ -254,14 +282,15 @@ cdef class ForwardQueue:
         cdef size_t consumed = 0
         cdef char refusal[REFUSAL_BYTES]
         cdef const Command* command
-        cdef int target
-        if slot.connection == NULL:
+        cdef int target, flags = slot.flags | (FLAG_FOLLOWS if slot.homed else 0)
+        if self.is_abandoned(slot):
             answer(self.connections, slot, b"")
             return
         parser_next(&self.rereader, text, slot.size, &consumed)
         command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED, self.levels.databases)
         self.leaders.check()
-        target = self.routes.route(command, &self.rereader, slot.level, slot.flags, slot.tried)
+        target = self.routes.route(command, &self.rereader, slot.level, flags, slot.tried)
+        self.note_home(slot, command, &self.rereader)
         if target == TARGET_SPLIT and not (
             command.divisible or self.routes.crosses_sets(command, &self.rereader)
         ):
@@ -321,7 +350,7 @@ cdef class ForwardQueue:
         cdef Slot* slot
         cdef size_t i, end
         while batch != NULL:
-            if batch.state == BATCH_SENT and batch.member != 0 and (
+            if batch.state == BATCH_SENT and 0 != batch.member < FIRST_AWAY and (
                 batch.member == MEMBER_GONE or not self.routes.reachable >> batch.member & 1
             ):
                 end = 0
@@ -355,7 +384,7 @@ cdef class ForwardQueue:
             c = c.lists.next
         self.routes.reachable = _moved_mask(moved, self.routes.reachable)
         while batch != NULL:
-            if batch.member > 0:
+            if 0 < batch.member < FIRST_AWAY:
                 batch.member = moved[batch.member] if batch.member < len(moved) else MEMBER_GONE
             for i in range(batch.count):
                 if batch.slots[i] != NULL:
@@ -368,11 +397,13 @@ cdef class ForwardQueue:
         cdef size_t i
         cdef Slot* slot
         cdef const char* text
+        if batch.state == BATCH_SENT and batch.member >= FIRST_AWAY:
+            return False
         for i in range(batch.count):
             slot = batch.slots[i]
             if slot != NULL and now < self.levels.watchdog.grace_until_ns():
                 slot.deadline_ns = self.levels.watchdog.deferred(slot.deadline_ns, slot.latest_ns)
-            if slot != NULL and slot.deadline_ns <= now:
+            if slot != NULL and slot.deadline_ns <= now and not self._expire_homed(batch, i, now):
                 batch.slots[i] = NULL
                 if self.caching.active and slot.writes and batch.state == BATCH_SENT:
                     self.caching.answered(batch, slot, slice_of(NULL, 0))
@@ -385,3 +416,21 @@ cdef class ForwardQueue:
                     text = WRITE_EXPIRED if slot.writes else READ_EXPIRED
                 answer(self.connections, slot, text)
         return self.counters.expired != before
+
+    cdef bint _expire_homed(self, Batch* batch, size_t index, int64_t now) noexcept with gil:
+        """Let a command that has not run wait longer for its home, or say why it cannot. False: it is none such."""
+        cdef Slot* slot = batch.slots[index]
+        if not slot.homed or slot.in_doubt:
+            return False
+        if batch.state == BATCH_SENT:
+            # A leader of this region has it, and its reply may yet be recovered.
+            slot.deadline_ns = slot.latest_ns if batch.tenure else slot.deadline_ns
+            return now < slot.deadline_ns
+        error, may_pass = self.home_obstacle(self.keys_of(batch, slot))
+        if may_pass and now < slot.latest_ns:
+            slot.deadline_ns = min(slot.latest_ns, now + self.levels.timeout_ns)
+            return True
+        batch.slots[index] = NULL
+        self.counters.expired += 1
+        answer(self.connections, slot, <bytes?>error)
+        return True

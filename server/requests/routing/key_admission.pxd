@@ -53,10 +53,6 @@ cdef class KeyAdmission:
         """A KeyVerdict on a further key."""
         return self._judge(c, command, NULL, use)
 
-    # Whether a parsed command may run at a home together with a write: it is refused for nothing, and all of its keys
-    # have their home in other regions.
-    cdef bint admits_at_home(self, const Connection* c, const Command* command, const Parser* p) noexcept nogil
-
     # About `use`, or if that is NULL about `p`.
     cdef int _judge(
         self, const Connection* c, const Command* command, const Parser* p, const KeyUse* use

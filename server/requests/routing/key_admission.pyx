@@ -2,11 +2,11 @@
 
 cimport cython
 
-from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection, is_bound
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP
-from everwrite.server.requests.routing.levels cimport Levels, is_data_command
+from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, Placement
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport slice_equal
@@ -22,16 +22,6 @@ cdef class KeyAdmission:
         self.leaders = routes.leaders
         self.quorums = routes.quorums
 
-    cdef bint admits_at_home(self, const Connection* c, const Command* command, const Parser* p) noexcept nogil:
-        cdef KeyWalk walk
-        if not is_data_command(command, p):
-            return False
-        walk = keys_begin(command, p.args, p.count)
-        while keys_next(&walk):
-            if walk.position == 0 or walk.key.size > KEY_BYTES_MAX or not self.levels.is_away(walk.key):
-                return False
-        return self._judge(c, command, p, NULL) in (KEYS_ADMITTED, KEYS_AWAY)
-
     cdef int _judge(
         self, const Connection* c, const Command* command, const Parser* p, const KeyUse* use
     ) noexcept nogil:
@@ -39,10 +29,10 @@ cdef class KeyAdmission:
         if shards == KEYS_DECLARED or shards == KEYS_CROSS_SETS:
             return shards
         homes = self._judge_homes(command, p, use) if self.levels.home_count else KEYS_ADMITTED
+        if homes != KEYS_CROSS_HOMES and self._exceeds_level(c, command, p, use):
+            return KEYS_ABOVE_LEVEL
         if homes != KEYS_ADMITTED:
             return homes
-        if self._exceeds_level(c, command, p, use):
-            return KEYS_ABOVE_LEVEL
         if use == NULL or shards == KEYS_MOVING or not use.call.leased:
             return shards
         role = self.leaders.roles[self.quorums.ring_partition(use.key)]

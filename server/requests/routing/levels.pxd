@@ -55,11 +55,15 @@ cdef class Levels:
             return LEVEL_LOCAL_QUORUM
         return level
 
+    cdef inline int home_of(self, Slice key) noexcept nogil:
+        """The number of a key's home, as of now; see `set_homes`."""
+        if self.homes_until_ns and monotonic_ns() >= self.homes_until_ns:
+            return self.lapsed_homes.level(key)
+        return self.homes.level(key)
+
     cdef inline bint is_away(self, Slice key) noexcept nogil:
         """Whether this node may not write a key now, because of its home."""
-        if self.homes_until_ns and monotonic_ns() >= self.homes_until_ns:
-            return self.lapsed_homes.level(key) > 1
-        return self.homes.level(key) > 1
+        return self.home_of(key) > 1
 
     cdef inline int64_t patience(self, const Connection* c) noexcept nogil:
         """How long a command of the connection may wait that says nothing else."""

@@ -47,7 +47,7 @@ cdef class Levels:
     def set_homes(self, homes):
         """Say which keys are written in which region, by prefix: 1 in this one, a higher number in another.
 
-        Writes of the latter go up to Python. 0 stands for every region, also within a prefix that has a home.
+        2 stands for this one while it may not write yet, and 0 for every region, also within a prefix that has a home.
         """
         self.homes = Buckets(homes)
         self.home_count = self.homes.count

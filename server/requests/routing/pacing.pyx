@@ -139,7 +139,7 @@ cdef class Pacing:
         memset(in_flight, 0, sizeof(in_flight))
         while batch != NULL:
             if batch.lane == LANE_PACED and batch.state != BATCH_PARKED and batch.deadline_ns > now:
-                in_flight[max(batch.member, 0)] += 1
+                in_flight[max(batch.member, 0) % MEMBERS_MAX] += 1
             batch = batch.next
         self.scan_ns, self.connections.unpaused = now + SCAN_NS, False
         while link[0] != NULL:
@@ -147,10 +147,10 @@ cdef class Pacing:
             c = _owner(batch)
             # The queue disposes of those that have expired or lost their connection.
             if c != NULL and (batch.slots[0].patient or now < batch.deadline_ns):
-                if self._is_backed_up(c, batch) or in_flight[max(batch.member, 0)] >= PACED_BATCHES_MAX:
+                if self._is_backed_up(c, batch) or in_flight[max(batch.member, 0) % MEMBERS_MAX] >= PACED_BATCHES_MAX:
                     link = &batch.next
                     continue
-                in_flight[max(batch.member, 0)] += 1
+                in_flight[max(batch.member, 0) % MEMBERS_MAX] += 1
                 _renew(batch, monotonic_ns() + self.queue.levels.patience(c), self.queue.levels.latest_deadline(c))
             self.queue.requeue(self._take(link), False, False)
 
@@ -169,4 +169,4 @@ cdef void _renew(Batch* batch, int64_t deadline_ns, int64_t latest_ns) noexcept 
     cdef size_t i
     for i in range(batch.count):
         if batch.slots[i].patient:
-            batch.slots[i].deadline_ns, batch.slots[i].latest_ns = deadline_ns, latest_ns
+            batch.slots[i].deadline_ns, batch.slots[i].latest_ns = deadline_ns, max(batch.slots[i].latest_ns, latest_ns)

@@ -14,6 +14,7 @@ cdef enum ReplyOutcome:
     OUTCOME_READ_TIMEOUT = 3    # it has had no effect, because replicas did not answer
     OUTCOME_NOT_RUN = 4         # for another reason that may pass
     OUTCOME_DEPOSED = 5         # it has run, and its leader has lost the lease
+    OUTCOME_NO_HOME = 6         # its home is absent or behind, or was lost before it answered
 
 
 # Whole replies.

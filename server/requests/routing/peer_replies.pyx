@@ -30,6 +30,8 @@ cdef int outcome_of(Slice reply) noexcept nogil:
         return OUTCOME_BLOCKS
     if _has_marker(reply, b"-UNAVAILABLE no node"):
         return OUTCOME_UNROUTED
+    if _has_marker(reply, b"-LOADING the home ") or _has_marker(reply, b"-WRITETIMEOUT the home "):
+        return OUTCOME_NO_HOME
     if _has_marker(reply, b"-READTIMEOUT"):
         return OUTCOME_READ_TIMEOUT
     if _has_marker(reply, b"-UNAVAILABLE") or _has_marker(reply, b"-LOADING") or _has_marker(reply, b"-OVERLOADED"):

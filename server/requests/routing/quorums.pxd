@@ -75,11 +75,14 @@ cdef class Quorums:
     cdef bint short_of[LEVELS]          # and whether too few are alive for a write
 
     cdef inline int ring_partition(self, Slice key) noexcept nogil:
-        if self.ring_bits == 0:
+        return self.partition_among(key, self.ring_bits)
+
+    cdef inline int partition_among(self, Slice key, int bits) noexcept nogil:
+        if bits == 0:
             return 0
         if self.keyspace is None:
-            return <int>whole_key_partition(key, self.ring_bits)
-        return <int>self.keyspace.placement.partition(key, self.ring_bits)
+            return <int>whole_key_partition(key, bits)
+        return <int>self.keyspace.placement.partition(key, bits)
 
     cdef inline int partition_of(self, Slice key) noexcept nogil:
         return self.ring_partition(key) if self.sharded else 0

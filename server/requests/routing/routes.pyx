@@ -1,7 +1,7 @@
 """Which node runs a command; routes.pxd says what holds."""
 
 cimport cython
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memset
 
@@ -11,10 +11,10 @@ from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next,
 )
 from everwrite.server.commands.resp.resp cimport Parser
-from everwrite.server.requests.connections.connection cimport monotonic_ns
+from everwrite.server.requests.connections.connection cimport FLAG_FOLLOWS, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport NO_MEMBER, ROLE_CATCHING_UP, Leaders
-from everwrite.server.requests.routing.levels cimport is_data_command
-from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Placement, Quorums
+from everwrite.server.requests.routing.levels cimport Levels, is_data_command
+from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Placement
 from everwrite.util.coding cimport Slice
 
 
@@ -22,13 +22,28 @@ from everwrite.util.coding cimport Slice
 cdef class Routes:
     """The coordinators of each partition, and the choice between them and the leaders."""
 
-    def __cinit__(self, Quorums quorums not None, Leaders leaders not None):
-        self.quorums = quorums
-        self.leaders = leaders
+    def __cinit__(self, Levels levels not None):
+        self.levels = levels
+        self.leaders = levels.leaders
+        self.quorums = levels.leaders.quorums
 
     def __dealloc__(self):
         free(self.members)
         free(self.marks)
+        free(self.homes)
+
+    def set_homes(self, list tables not None):
+        """Set for each home, by its number, the members that lead its partitions: a power of two of u16, or none."""
+        cdef HomeRoute* homes = <HomeRoute*>calloc(len(tables) + 1, sizeof(HomeRoute))
+        cdef size_t number
+        cdef bytes table
+        if homes == NULL:
+            raise MemoryError("out of memory")
+        for number in range(len(tables)):
+            if table := tables[number]:
+                homes[number] = HomeRoute(<const uint16_t*><const char*>table, len(table).bit_length() - 2)
+        free(self.homes)
+        self.homes, self.home_tables, self.home_count = homes, tables, len(tables)
 
     def set_coordinators(self, list coordinators not None):
         """Set the members that coordinate each partition, in the order of preference."""
@@ -57,9 +72,10 @@ cdef class Routes:
 
     cdef int route(self, const Command* command, const Parser* p, int level, int flags, uint64_t tried) noexcept nogil:
         cdef bint split
+        cdef int target
         self.partition = PARTITION_ANY
-        self.key_count = 0
-        self.catching_up = False
+        self.key_count = self.home = 0
+        self.catching_up = self.homed = False
         if command == NULL:
             return TARGET_HERE
         if not command.keyed:
@@ -73,6 +89,9 @@ cdef class Routes:
         if command.run == NULL and command.creates:
             # Python routes its own writes. In a batch they would leave no record, so reply recovery would repeat them.
             return TARGET_HERE
+        if self.levels.home_count and self.homes != NULL and command.run != NULL:
+            if (target := self._to_home(command, p, flags & FLAG_FOLLOWS)) != TARGET_HERE:
+                return target
         if self.leaders.governs(level, flags) and is_data_command(command, p):
             return self._to_leader(command, p, level, tried)
         return self._to_coordinator(command, p, tried)
@@ -111,6 +130,33 @@ cdef class Routes:
         if <size_t>partition >= self.partitions:
             return TARGET_GONE
         return _first(self.members + partition * COORDINATORS_MAX, self.reachable)
+
+    cdef int route_home(self, Slice key) noexcept nogil:
+        cdef size_t number = self.levels.home_of(key)
+        if number <= 1:
+            return TARGET_HERE
+        if number >= self.home_count or self.homes[number].members == NULL:
+            return TARGET_LATER
+        return self.homes[number].members[self.quorums.partition_among(key, self.homes[number].bits)]
+
+    cdef int _to_home(self, const Command* command, const Parser* p, bint follows) noexcept nogil:
+        cdef KeyWalk walk = keys_begin(command, p.args, p.count)
+        cdef bint writes = command.family == FAMILY_WRITE, split = False
+        cdef int each, target = TARGET_HERE, home = 0
+        cdef size_t count = 0
+        if not (writes or follows):
+            return TARGET_HERE
+        while keys_next(&walk):
+            each = self.route_home(walk.key)
+            split |= count > 0 and each != target
+            count += 1
+            if target == TARGET_HERE and each != TARGET_HERE:
+                target, home = each, self.levels.home_of(walk.key)
+            self.homed |= self.levels.homes_until_ns != 0 and self.levels.lapsed_homes.level(walk.key) > 1
+        if home == 0 or not (self.levels.writes_away(command, p) if writes else not split):
+            return TARGET_HERE
+        self.key_count, self.home, self.homed = count, home, True
+        return TARGET_SPLIT if split and command.divisible else target
 
     cdef int _to_coordinator(self, const Command* command, const Parser* p, uint64_t tried) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, p.args, p.count)

@@ -3,6 +3,8 @@
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.server.requests.routing.routes cimport FIRST_AWAY
+
 import secrets
 from functools import lru_cache
 
@@ -21,6 +23,7 @@ cdef object ForwardAnswered = effects.ForwardAnswered, ForwardReceived = effects
 cdef int BLOCKING = request_flags.BLOCKING, BOUNDED = request_flags.BOUNDED, PACED = request_flags.PACED
 cdef int CONGESTED = request_flags.CONGESTED, RELAY = request_flags.RELAY
 cdef object runs_of = lru_cache(maxsize=1024)(sole_caller)
+cdef dict _NO_OPTIONS = {}
 cdef bytes NO_MEMORY = b"-ERR the node's memory for requests is used up; try again later\r\n"
 
 cdef enum:
@@ -57,20 +60,21 @@ cdef class BatchSender:
     `serving` says by token where replies go: to a `_Collector`, a callable of (replies, more, refused, wrote_at), or
     the request (connection, number) of another node. `forwarded` counts the commands that were sent, by node. `calls`
     has, by token, what sends a call that the reactor routes: a callable of (batch number, node).
+    `send_away(member, forward)` sends a batch to another region.
     """
 
     cdef readonly dict serving, forwarded, calls
     cdef readonly object carrier
-    cdef object _name_of
+    cdef object _name_of, _send_away
     cdef object _callers                    # the frontend's, once `CommandLinks` has connected the two
     cdef bytes _place                       # this node's name in callers
     cdef uint64_t _tokens
     cdef readonly uint64_t request_base     # a batch's number plus this is its id in the region
 
-    def __init__(self, carrier, name_of):
+    def __init__(self, carrier, name_of, send_away):
         self.serving, self.forwarded, self.calls = {}, {}, {}
         self.request_base = secrets.randbits(62)
-        self.carrier, self._name_of = carrier, name_of
+        self.carrier, self._name_of, self._send_away = carrier, name_of, send_away
 
     cpdef uint64_t next_token(self) noexcept:
         """A token for `Frontend.serve_forward`."""
@@ -101,15 +105,17 @@ cdef class BatchSender:
     ):
         """Send a batch to a member."""
         cdef int64_t timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
-        node = self._name_of(member)
-        self.forwarded[node] = self.forwarded.get(node, 0) + count
         request_id = self.request_base + <uint64_t>number if tenure else 0
-        # A relay of release 0.4 would pass the flag on, and not understand the refusals.
         flags |= 0 if flags & (BLOCKING | RELAY) else BOUNDED
         callers = b"" if self._callers is None else self._callers.of_batch(number, self._place)
         forward = Forward(
             number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure, callers, clients
         )
+        if member >= FIRST_AWAY:
+            self._send_away(member, forward)
+            return
+        node = self._name_of(member)
+        self.forwarded[node] = self.forwarded.get(node, 0) + count
         self.carrier.forward(node, forward)
 
 
@@ -143,8 +149,11 @@ cdef class CommandLinks:
             return
         self._other(effect)
 
-    cpdef serve(self, token, forward, target):
-        """Run the commands of a `Forward`; their replies go to `target`, as in `BatchSender.serving`."""
+    cpdef serve(self, token, forward, target, dict options=_NO_OPTIONS):
+        """Run the commands of a `Forward`; their replies go to `target`, as in `BatchSender.serving`.
+
+        `options`: further ones of `Frontend.serve_forward`.
+        """
         cdef int flags = <int>forward.flags & ~CONGESTED
         if flags & (BOUNDED | PACED) == BOUNDED and type(target) is tuple:
             flags |= CONGESTED if self._carrier.unsent((<tuple>target)[0]) > CONGESTED_BYTES else 0
@@ -154,6 +163,7 @@ cdef class CommandLinks:
         if not self._frontend.is_draining and self._frontend.serve_forward(
             token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
             flags=flags, expires=True, request_id=forward.request_id, tenure=forward.tenure, clients=forward.clients,
+            **options,
         ):
             # At once, even in a write stall, which could outlast the deadline.
             self._frontend.serve()

@@ -117,7 +117,7 @@ class Remote:
         self.request_base = batches.request_base
         self._frontend = frontend
         self._carrier = outbound.transport
-        self._node, self._detours = node, detours
+        self.node, self._detours = node, detours
         self._pending = PendingCalls(choice, self.watchdog)
         self._blocked: dict[tuple[int, int], int] = {}  # tokens by connection and number
         self._nursery: trio.Nursery | None = None
@@ -143,7 +143,7 @@ class Remote:
         )
         timeout_ms = max(1, min(86_400_000, int(seconds * 1000 * TARGETS_PART)))
         level, protocol, flags = how.get("level", 0), how.get("protocol", 2), how.get("flags", 0)
-        callers = sole_caller(caller, b"" if node == self._node else self._node.encode())
+        callers = sole_caller(caller, b"" if node == self.node else self.node.encode())
         forward = Forward(number, kind, level, protocol, timeout_ms, 1, payload, flags, callers=callers)
         awaited = self.commits.exported(trio.current_time() - self.state_seconds) if kind in _PUSHES else None
         if awaited is not None and self._nursery is not None:
@@ -152,7 +152,7 @@ class Remote:
             self._send(node, forward)
 
     def _send(self, node: str, forward: Forward) -> None:
-        if node == self._node:
+        if node == self.node:
             self._serve(forward, partial(self._pending.answered, forward.number))
         elif via := self._detours().get(node):
             request = msgspec.msgpack.encode((node, forward))
@@ -171,7 +171,7 @@ class Remote:
             return found.data
         if found.sent:
             raise no_answer(writes=True)
-        raise Unavailable(found.refused or f"{self._node} has no link to {node}", required=1, alive=0)
+        raise Unavailable(found.refused or f"{self.node} has no link to {node}", required=1, alive=0)
 
     async def _send_committed(self, node: str, forward: Forward, awaited: Awaited, began: float) -> None:
         committed = await self.commits.committed(awaited, forward.timeout_ms / 1000)
@@ -285,6 +285,13 @@ class Remote:
                 self._pending.answered(answer.number, answer.replies, answer.more, answer.refused)
 
     # -- other nodes ask --------------------------------------------------------------------------
+
+    def serve_batch(
+        self, forward: Forward, answer: Callable[[bytes, bool, str, int], object], options: dict[str, Any]
+    ) -> int:
+        """As `CommandLinks.serve`. Returns the batch's token."""
+        self._commands.serve(token := self._batches.next_token(), forward, answer, options)
+        return token
 
     def _answer(self, connection: int, number: int, replies: bytes, more: bool, refused: str) -> None:
         self._carrier.answer(connection, number, replies, more, refused)

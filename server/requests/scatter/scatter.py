@@ -83,6 +83,7 @@ class Scatter:
         timeout_seconds: float,
         wait: Callable[[int, float, Callable[[int], object]], object],
         wait_orphaned: Callable[[str, int, float, Callable[[int], object], Callable[[], bool]], object],
+        wait_away: Callable[[int, int, float, Callable[[int], object]], object] | None = None,
         counts: KeyCounts | None = None,
         scope: Callable[[Client], frozenset[int] | None] = lambda _client: None,
     ) -> None:
@@ -95,7 +96,7 @@ class Scatter:
         self._counting = 0
         self._counts_waiting: deque[Client] = deque()
         self._wait_here = wait
-        self._wait_orphaned = wait_orphaned
+        self._wait_orphaned, self._wait_away = wait_orphaned, wait_away
         # The partitions that a client's listings cover, or None for all: see discovery/slot_map.py.
         self.scope = scope
         # Takes DBSIZE, and where this node holds every key also SCAN and RANDOMKEY.
@@ -141,10 +142,11 @@ class Scatter:
         number = client.id
         nodes = self._coordination.members_in(client.wrote_at | 1)
         counts: list[int] = []
+        away = client.wrote_away
 
         def done(count: int) -> None:
             counts.append(count)
-            if len(counts) == len(nodes):
+            if len(counts) == len(nodes) + bool(away):
                 self._frontend.reply(number, encode([1, min(counts)] if args[0] == b"waitaof" else min(counts)))
 
         def answered(node: str, outcome: Outcome) -> None:
@@ -156,6 +158,8 @@ class Scatter:
                 done(0)
 
         deadline, living = trio.current_time() + seconds, self._coordination.living_neighbours()
+        if away and self._wait_away is not None:
+            self._wait_away(away, regions, seconds, done)
         for node in nodes:
             if node == self._coordination.node:
                 self._wait_here(regions, seconds, done)

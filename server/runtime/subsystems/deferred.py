@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from everwrite.server.replication.protocol.peer import called
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
-from everwrite.server.requests.deferred.home_runs import HomeRuns
-from everwrite.server.requests.deferred.home_writes import HomeWrites
+from everwrite.server.requests.deferred.home_calls import HomeCalls
 from everwrite.server.requests.deferred.intake import Intake
+from everwrite.server.requests.deferred.previous_release import PreviousRelease
 from everwrite.server.requests.deferred.stages import Stages
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.requests.sessions.fetches import Fetches
@@ -22,7 +22,7 @@ __all__ = ["assemble_intake"]
 def assemble_intake(
     core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, multi_node: MultiNode
 ) -> Intake:
-    """Build the service for requests with a session token, a home region or a cross-region consistency level."""
+    """Build the service for requests with a session token or a cross-region consistency level."""
     store, peers, seconds = core.store, core.replicator.peers, core.config.request_timeout_ms / 1000
     frontend, coordination, remote, homes = redis.frontend, routing.coordination, routing.remote, routing.homes
     gate, forwarder, guard = routing.residency, routing.forwarder, routing.fence_guard
@@ -40,10 +40,9 @@ def assemble_intake(
     frontend.retired = retired.vector
     retired.watchers.append(lambda: setattr(frontend, "retired", retired.vector))
     sessions = Sessions(store, messaging.arrivals, fetches, core.membership.rings, peers.ahead, lambda: retired.vector)
-    runs = HomeRuns(store, frontend, homes, sessions)
-    writes = HomeWrites(runs, forwarder, coordination, remote, direct)
+    calls = HomeCalls(homes, forwarder, PreviousRelease(store, routing.shown, remote, direct))
     stages = Stages(
-        store, frontend, coordination, remote, routing.serial, homes, forwarder, guard, sessions, multi_node.watermarks,
-        writes, runs, routing.across, core.replicator.refetches.is_damaged, gate.admit_quorum,
+        store, frontend, coordination, remote, routing.serial, homes, guard, sessions, multi_node.watermarks, calls,
+        routing.across, core.replicator.refetches.is_damaged, gate.admit_quorum,
     )  # fmt: skip
     return Intake(stages, seconds, Elsewhere(gate, remote, direct))

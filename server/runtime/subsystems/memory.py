@@ -7,6 +7,7 @@ from functools import partial
 
 import trio
 
+from everwrite.server.commands.resp.resp import split_replies
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.config_sync.config_agent import ConfigAgent
 from everwrite.server.control.eviction.service import Eviction
@@ -14,7 +15,6 @@ from everwrite.server.control.eviction.trimming import Trimming
 from everwrite.server.control.planning.planner import Planner
 from everwrite.server.control.planning.redis_limits import set_limits
 from everwrite.server.requests.pubsub.service import PubSub
-from everwrite.server.requests.reactor.pipelined import split_replies
 from everwrite.server.requests.rpc.remote import Remote, request_of
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.redis_server import RedisServer

@@ -258,7 +258,7 @@ class Regions:
     ) -> tuple[FenceAgent, Standby, Takeovers]:
         store, membership, region, homes = core.store, core.membership, core.config.region, self.homes
         configuration, databases, coordination = self.configuration, self.databases, routing.coordination
-        early = EarlyStates(store, coordination, homes, routing.forwarder, routing.remote.ask)
+        early = EarlyStates(store, coordination, homes, routing.shown, routing.remote.ask)
         intents = Intents(store, (region, core.config.node), messaging.transport.local_write)
         transfers = InstanceMoves(
             configuration, homes, databases, jobs, late_sets, region=region, regions=core.reachable_members,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.version import Release
 from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol import effects
@@ -13,7 +14,9 @@ from everwrite.server.replication.replicator.background_pace import BackgroundPa
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
 from everwrite.server.replication.replicator.network.transport import Transport
 from everwrite.server.requests.homes.fence_guard import FenceGuard
-from everwrite.server.requests.homes.forwarding import HomeForwarder
+from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
+from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
+from everwrite.server.requests.homes.forwarding.server import HomeServer
 from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.homes import Homes
@@ -24,6 +27,7 @@ from everwrite.server.requests.quorum.local_quorum import LocalReplicas
 from everwrite.server.requests.quorum.quorum_answers import QuorumAnswers
 from everwrite.server.requests.quorum.reply_recovery import ReplyRecovery
 from everwrite.server.requests.quorum.serial import Serial
+from everwrite.server.requests.quorum.shown_states import ShownStates
 from everwrite.server.requests.rpc.node_choice import NodeChoice
 from everwrite.server.requests.rpc.region_calls import Reach
 from everwrite.server.requests.rpc.remote import Remote
@@ -86,7 +90,7 @@ class Routing:
                 self.remote,
                 messaging.pubsub,
                 self.coordination.living_neighbours,
-                lambda: store.wall_ms() - config.max_clock_drift_ms,
+                self._earliest_ms,
             )
             self.coordination.leadership.tenure_watchers.append(self.recovery.leaders_changed)
             outbound.orphan_watchers.append(self.recovery.wake)
@@ -135,10 +139,20 @@ class Routing:
         self.across, self.serial = across, serial
         self.answers = QuorumAnswers(frontend, outbound.questions, self.coordination, across)
         self.coordination.ring_watchers.extend([serial.ring_changed, lambda _moved: across.ring_changed()])
+        self.shown = ShownStates(store, messaging.arrivals, across, transport.local_write)
+        coordination, remote = self.coordination, self.remote
+        logs = RegionLogs(store, messaging.arrivals, coordination, remote, homes)
         self.forwarder = HomeForwarder(
-            store, homes, messaging.arrivals, self.coordination, self.remote, across,
-            joined=transport.local_write, tunnelled=tunnelled,
+            store, frontend, homes, logs, remote, tunnelled=tunnelled, earliest_ms=self._earliest_ms,
+            is_served=lambda: replicator.version.current.release >= Release(0, 7),
         )  # fmt: skip
+        outbound.away_watchers.append(self.forwarder.send_batch)
+        self.home_server = HomeServer(
+            frontend, coordination, remote, homes.table, logs, self.recovery, replicator.peers.is_congested
+        )
+
+    def _earliest_ms(self) -> int:
+        return self._core.store.wall_ms() - self._core.config.max_clock_drift_ms
 
     def _homes(self, messaging: Messaging, table: HomeTable) -> Homes:
         core = self._core

@@ -68,6 +68,7 @@ class Scattering:
                 store.last_timestamp, regions, seconds, done, lambda: False
             ),
             wait_orphaned=multi_node.orphan_waits,
+            wait_away=routing.forwarder.count_acks,
             counts=counts,
             scope=scope,
         )

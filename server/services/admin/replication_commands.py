@@ -83,7 +83,7 @@ class ReplicationCommands:
         seconds = min(timeout_ms / 1000 or WAIT_SECONDS_MAX, client.limit_seconds or WAIT_SECONDS_MAX)
         client.limit_seconds = 0.0
         frontend, number = self.host.frontend, client.id
-        if client.wrote_at:
+        if client.wrote_at or client.wrote_away:
             self._scatter(client, [name, b"%d" % max(regions, 0), b"%d" % max(1, round(seconds * 1000))])
             return LATER
         self.host.wait_for_regions(

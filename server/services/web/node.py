@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.region_health.manual_failover import Failing
     from everwrite.server.control.rings.ring_changes import Pin, Traffic
     from everwrite.server.requests.deferred.intake import Intake
-    from everwrite.server.requests.homes.forwarding import HomeForwarder
+    from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.mover import Mover
     from everwrite.server.requests.scatter.key_pages import KeyPages

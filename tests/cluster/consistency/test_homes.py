@@ -48,7 +48,7 @@ def _done(region: Region, *words: str, node: int = 0) -> bool:
     with closing(region.nodes[node].client()) as client:
         try:
             return bool(client.execute_command(*words))
-        except redis.ResponseError:
+        except (redis.ResponseError, redis.BusyLoadingError):
             return False
 
 
@@ -156,7 +156,6 @@ def test_writes_go_home_and_show_where_they_came_from_at_once(regions: tuple[Reg
         assert here.delete(*values) == 3
         with pytest.raises(redis.ResponseError, match="not an integer"):
             here.incr("orders:1")
-    # The leaders of the keys send the writes, and count them.
     figures = "".join(http_get(node.http_port, "/metrics")[1].decode() for node in away.nodes)
     assert 'everwrite_home_writes_total{region="home"}' in figures
 
@@ -213,12 +212,7 @@ def test_a_script_at_a_home_waits_for_its_new_user(regions: tuple[Region, Region
     with closing(node.client()) as admin, Peer(node.redis_port) as peer:
         admin.execute_command("ACL", "SETUSER", "new", "on", "nopass", "~orders:*", "+@all")
         assert peer.ask("AUTH", "new", "x") == b"+OK\r\n"
-
-        def answered() -> bytes:
-            reply = peer.ask("EVAL", script, 1, "orders:by-new-user")
-            return b"" if reply.startswith(b"-UNAVAILABLE") else reply
-
-        assert eventually(answered) == b":1\r\n"
+        assert peer.ask("EVAL", script, 1, "orders:by-new-user") == b":1\r\n"
 
 
 def test_a_limit_to_databases_holds_at_leaders_and_homes(regions: tuple[Region, Region]) -> None:
@@ -285,16 +279,9 @@ def test_without_its_home_a_bucket_is_read_only(regions: tuple[Region, Region]) 
     with closing(away.nodes[0].client()) as client:
         client.set("orders:kept", "1")
         home.nodes[0].end()
-
-        def refused() -> str | None:
-            try:
-                client.set("orders:kept", "2")
-            except redis.ResponseError as error:
-                return str(error)
-            return None
-
-        message = eventually(lambda: (text := refused()) and text.startswith("UNAVAILABLE") and text, what="a refusal")
-        assert "the home region of the key, home, can't be reached; nothing was done" in str(message)
+        with pytest.raises(redis.BusyLoadingError, match=r"home cannot be reached.* nothing was done"):
+            client.set("orders:kept", "2")
+        assert client.blpop("orders:kept:queue", 1) is None
         assert client.get("orders:kept") == b"1"
         assert client.set("orders:here:kept", "2")
         with closing(everwrite.Client(f"{HOST}:{away.nodes[0].redis_port}", learn_nodes=False)) as python:
@@ -328,6 +315,8 @@ def test_a_home_moves_without_losing_a_write(regions: tuple[Region, Region]) -> 
             try:
                 # Of a write whose outcome was unknown either may be what is there.
                 done = any(_set_after(client, key, number, expected) for expected in before)
+            except redis.BusyLoadingError:
+                continue
             except redis.ResponseError as error:
                 outcome = str(error).partition(" ")[0]
                 if outcome not in ("UNAVAILABLE", "WRITETIMEOUT"):

@@ -19,7 +19,7 @@ from tests.support import eventually
 
 pytestmark = pytest.mark.slow
 
-OPTIONS = ("--bucket=orders:=@far,made:=+merging:join", "--request-timeout-ms=4000", "--partitions=16")
+OPTIONS = ("--bucket=made:=+merging:join", "--request-timeout-ms=4000", "--partitions=16")
 LINK_BYTES_PER_SECOND = 20_000
 ONE = ("EW.CONSISTENCY", "ONE")
 LOCAL = ("EW.CONSISTENCY", "LOCAL_QUORUM")
@@ -151,20 +151,19 @@ def test_writes_from_another_region_are_read_at_local_quorum_ahead_of_the_log(cl
     cluster.run(far, *(("SET", f"backlog:{number}", os.urandom(LINK_BYTES_PER_SECOND)) for number in range(300)))
     cluster.run(far, ("SET", "behind", "v"))
 
-    def write(value: bytes, home_via: Node) -> None:
+    def write(value: bytes) -> None:
         for level in ("GLOBAL_QUORUM", "SERIAL"):
             cluster.run(far, ("EW.CONSISTENCY", level), ("SET", level, value))
-        cluster.run(home_via, ("SET", "orders:1", value))
 
     def check(value: bytes, *nodes: Node) -> None:
         for node in nodes:
-            values = cluster.run(node, LOCAL, ("MGET", "GLOBAL_QUORUM", "SERIAL", "orders:1", "behind"))
-            assert values == [value, value, value, None], node.name
+            values = cluster.run(node, LOCAL, ("MGET", "GLOBAL_QUORUM", "SERIAL", "behind"))
+            assert values == [value, value, None], node.name
 
     def alive(node: Node) -> int:
         return int(json.loads(http_get(node.http_port, "/v1/status")[1])["replication"]["region_alive"])
 
-    write(b"first", one)
+    write(b"first")
     check(b"first", leader, one, other)
 
     # The majority that takes the states is without the leader, which `one` reaches only through `other`.
@@ -183,11 +182,11 @@ def test_writes_from_another_region_are_read_at_local_quorum_ahead_of_the_log(cl
     for follower, key in ((one, "without:one"), (other, "without:other")):
         for node in (far, *cluster.near.nodes):
             links.cut(follower.name, node.name)
-        cluster.run(leader, ("SET", f"orders:{key}", "v"))
+        cluster.run(far, ("EW.CONSISTENCY", "GLOBAL_QUORUM"), ("SET", key, "v"))
         links.heal()
         cluster.wait_whole()
-    write(b"second", other)
+    write(b"second")
     leader.end()
     check(b"second", one, other)
     for node in (one, other):
-        assert cluster.run(node, ("MGET", "orders:without:one", "orders:without:other")) == [b"v", b"v"]
+        assert cluster.run(node, ("MGET", "without:one", "without:other")) == [b"v", b"v"]

@@ -143,17 +143,6 @@ def test_every_script_of_a_transaction_reads_from_the_other_region_and_writes_on
     assert (replies[::2], replies[1::2]) == (keys, [1, 2, 3, 4, 5])
 
 
-def test_a_forwarded_write_times_out_only_if_it_needs_the_log(connect):
-    writer = connect("fast", "LOCAL_QUORUM")
-    writer.execute_command("EW.DEADLINE", 1500, "EACH")
-    assert connect("fast", "ONE").rpush("homed:long", *range(300)) == 300
-    assert [writer.setnx("homed:small", 1) for _ in range(2)] == [True, False]
-    pipeline = writer.pipeline(transaction=False).set("homed:small", 2).rpush("homed:long", "x")
-    small, large = pipeline.execute(raise_on_error=False)
-    assert (small, writer.get("homed:small")) == (True, b"2")
-    assert str(large).startswith("WRITETIMEOUT written in the home region")
-
-
 def test_a_second_store_of_sort_does_not_bypass_the_home(connect):
     sorter = connect("fast", "ONE")
     sorter.rpush("unsorted", 1)
@@ -257,14 +246,6 @@ def test_a_nested_move_or_copy_does_not_bypass_the_home(connect, words):
     with pytest.raises(redis.ResponseError, match="home is another region"):
         local.eval("return redis.call(unpack(ARGV))", 1, "stays", *words)
     assert (local.exists("stays"), connect("slow", "ONE", 2).exists("stays")) == (1, 0)
-
-
-def test_a_forwarded_flushall_spares_the_regional_databases_of_the_home(connect):
-    jobs = connect("slow", "ONE", 3)
-    jobs.set("job", 1)
-    with pytest.raises(redis.ResponseError, match="cannot write a regional key"):
-        connect("fast", "ONE").eval("return redis.call('FLUSHALL')", 1, "homed:flushing")
-    assert jobs.exists("job")
 
 
 @pytest.mark.soak

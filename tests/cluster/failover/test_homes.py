@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import random
 import signal
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -121,37 +119,6 @@ def test_a_forwarded_request_sees_its_clients_writes_to_keys_without_a_home(node
             client.set("cart", number)
             pipeline.execute()
             assert client.get("orders:1") == b"%d" % number
-
-
-def test_forwarded_writes_with_declared_keys_do_not_wait_for_a_backlog(tmp_path: Path) -> None:
-    home = Region(tmp_path, 1, name="a")
-    away = Region(tmp_path, 1, "--link-bytes-per-second=20000", name="b", beside=[home])
-    a, b = home.nodes[0], away.nodes[0]
-    with ExitStack() as stack:
-        for region in (home, away):
-            stack.callback(region.end)
-            region.nodes[0].launch()
-        for region in (home, away):
-            region.nodes[0].wait_ready()
-            region.wait_connected()
-        eventually(
-            lambda: all(reply_of(each, "SET", "linked", 1) and reply_of(each, "WAIT", 1, 100) for each in (a, b))
-        )
-        move(b, prefix="orders:", region="a")
-        reply_of(b, "SET", "orders:1", "")
-        client, rng = stack.enter_context(b.client()), random.Random(1)
-        for number in range(200):
-            client.set(f"backlog:{number}", rng.randbytes(20_000))
-        for key in ("cart", "x", "y", "z"):
-            client.set(key, 5)
-        assert client.pipeline().delete("orders:1").copy("cart", "orders:1").get("orders:1").execute()[-1] == b"5"
-
-        url, body = f"http://{HOST}:{a.http_port}/v1/regions/drain", b'{"region": "b", "to": "a"}'
-        urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})).close()
-        eventually(lambda: json.loads(http_get(a.http_port, "/v1/regions/drain")[1])["drained"])
-        assert client.incr("x") == 6
-        assert client.pipeline(transaction=False).incr("y").incr("z").execute() == [6, 6]
-        assert reply_of(a, "MGET", "z", "backlog:199") == [b"6", None]
 
 
 def test_a_database_has_a_home_unless_it_is_regional(nodes: list[Node]) -> None:

@@ -165,7 +165,8 @@ class RequestPath:
             self.home_table = home_table_of(core)
             self.routing = routing = Routing(core, self, messaging)
             routing.subscribe(self)
-            for part in filter(None, (routing.answers, routing.remote, routing.recovery)):
+            parts = routing.answers, routing.remote, routing.recovery, routing.forwarder, routing.home_server
+            for part in filter(None, parts):
                 self._loop.start_soon(part.run)
             self._intake = assemble_intake(core, self, messaging, routing, self._assemble_regions(core, messaging))
             self._loop.start_soon(self._intake.run)

@@ -18,6 +18,7 @@ from tests.simulation.scenarios.lasting_cuts import CutGlobalScenario, CutHomeSc
 from tests.simulation.scenarios.leases import LeaseScenario
 from tests.simulation.scenarios.levels import GlobalScenario, SerialScenario
 from tests.simulation.scenarios.links import LinkScenario
+from tests.simulation.scenarios.ordering import OrderingScenario
 from tests.simulation.scenarios.policies import PoliciesScenario
 from tests.simulation.scenarios.quorum import QuorumScenario
 from tests.simulation.scenarios.regions import RegionsScenario
@@ -39,7 +40,7 @@ MODES: Final = {
     "transactions": TransactionScenario, "storage": StorageScenario, "storage-transactions": StorageTransactionScenario,
     "tables": TableScenario, "tables-transactions": TableTransactionScenario,
     "global": GlobalScenario, "serial": SerialScenario, "homes": HomeScenario, "residency": ResidencyScenario,
-    "outage": OutageScenario, "returns": ReturnScenario, "links": LinkScenario,
+    "outage": OutageScenario, "returns": ReturnScenario, "links": LinkScenario, "ordering": OrderingScenario,
     "global-cut": CutGlobalScenario, "serial-cut": CutSerialScenario, "homes-cut": CutHomeScenario,
     "volumes": VolumeScenario, "volumes-transactions": VolumeTransactionScenario,
 }  # fmt: skip

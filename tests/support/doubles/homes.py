@@ -11,13 +11,13 @@ from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.settings.effective_rules import ClusterState
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.drain_switch import DrainSwitch
-from everwrite.server.requests.homes.forwarding import HomeForwarder
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.quorum.shown_states import ShownStates
 
 
 class HomeParts:
-    """`homes`, its `forwarder`, and a `switch` that waits for no stand-in. `options` are arguments of `Homes`."""
+    """`homes`, `shown`, and a `switch` that waits for no stand-in. `options` are arguments of `Homes`."""
 
     def __init__(self, store, region, configured, coordination, remote, *, arrivals=None, across=None, **options):
         self.arrivals = arrivals = arrivals or Arrivals(store)
@@ -27,9 +27,7 @@ class HomeParts:
         }  # fmt: skip
         table = HomeTable(store, region, configured, trio.current_time)
         self.homes = homes = Homes(store, table, arrivals, coordination, remote, **defaults | options)
-        self.forwarder = HomeForwarder(
-            store, homes, arrivals, coordination, remote, across, joined=bool, tunnelled=lambda _region: False
-        )
+        self.shown = ShownStates(store, arrivals, across, bool)
         self.switch = DrainSwitch(store, homes, leave_stand_in=AsyncMock(return_value=""), violation=self.violation)
 
     def violation(self, change):

@@ -13,6 +13,7 @@ __all__ = [
     "ACCEPTOR",
     "ACROSS",
     "ANSWERED",
+    "AT_HOME",
     "BACKUP",
     "COMMANDS",
     "CONFIG",
@@ -21,6 +22,7 @@ __all__ = [
     "ELSEWHERE",
     "FEED",
     "FETCH",
+    "FRONTIER",
     "HAND_OVER",
     "HEALTH",
     "HOLD",
@@ -37,6 +39,7 @@ __all__ = [
     "OPERATE",
     "POSITIONS",
     "PROVE",
+    "REACH",
     "REGION",
     "RELAY",
     "REPLIES",
@@ -84,13 +87,16 @@ LOST_WRITES: Final = 31
 RETIRE: Final = 32
 # A request for a node that its sender has no link to.
 RELAY: Final = 33
+AT_HOME: Final = 35
+FRONTIER: Final = 36
+REACH: Final = 37
 # Their requests or replies may have key states.
 WITH_STATES: Final = frozenset((SESSION, REGION, HOLD, SERIAL, ACCEPTOR, FETCH, HOME, HOME_PIPELINE))
 
 # Nodes of other regions may send these alone.
 ACROSS: Final = frozenset(
     (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER, INSPECT,
-     DATABASE_SCOPE, HOME_BROADCAST, HOME_PIPELINE, INSTANCES, LOST_WRITES, ELSEWHERE)
+     DATABASE_SCOPE, HOME_BROADCAST, HOME_PIPELINE, INSTANCES, LOST_WRITES, ELSEWHERE, AT_HOME)
 )  # fmt: skip
 KINDS: Final = ACROSS | {
     COMMANDS,
@@ -106,6 +112,8 @@ KINDS: Final = ACROSS | {
     KEY_COUNT,
     REPLIES,
     RELAY,
+    FRONTIER,
+    REACH,
 }
 # What a `Hello` tells of them.
 ANSWERED: Final = bitmap_of(KINDS, max(KINDS) + 1)

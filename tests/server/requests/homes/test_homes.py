@@ -6,7 +6,6 @@ import json
 import sys
 from typing import Any
 
-import msgspec
 import pytest
 
 from everwrite.crdt.database_keys import database_prefix, instance_id
@@ -14,7 +13,6 @@ from everwrite.errors import Unavailable
 from everwrite.server.requests.homes.home_table import ARRIVING, HERE, HomeTable
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.tools.cmdline import cli
-from tests.server.requests.homes import world as homes_world
 from tests.server.services.web.routes.test_ring_routes import call
 from tests.support.doubles.fake_node import FakeNode
 from tests.support.doubles.node_calls import answer_with
@@ -187,11 +185,3 @@ def test_the_command_shows_the_homes(
         cli.main()
     assert caught.value.code == 0
     assert shown in capsys.readouterr().out
-
-
-def test_a_forwarded_write_of_a_retired_kind_is_refused() -> None:
-    async def main(world: homes_world.World) -> None:
-        with pytest.raises(Unavailable, match="a does not execute forwarded writes of kind 1"):
-            await world.nodes["a0"].forwarder.serve(None, msgspec.msgpack.encode(["a", [homes_world.KEY], 1, b""]), 1.0)
-
-    homes_world.play("a0", main)

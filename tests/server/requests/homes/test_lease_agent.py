@@ -10,7 +10,6 @@ import trio
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.placement.residency import ResidencyPlan, Rule
-from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import check
 from everwrite.server.control.witness.voter import Witness
 from everwrite.server.requests.homes.database_homes import move_databases
@@ -58,8 +57,8 @@ def test_a_home_without_a_majority_stops_until_it_is_forced_to_be_manual() -> No
         assert world.writers() == ["a0"]
         world.kill("b0", "c0")
         await trio.sleep(4.5)
-        with pytest.raises(Unavailable, match="a, the home of the key, has no lease from a majority"):
-            await node.forwarder.write([KEY], b"", Level.ONE, 1.0, None)
+        assert world.writers() == []
+        assert "a, the home of the key, has no lease from a majority" in node.homes.table.obstacle([KEY])
         assert "run `everwrite home move jobs: a --force --failover manual`" in node.leases.problems()[0]
         await node.mover.move(b"jobs:", "a", force=True)
         await world.never_writes("a0", 1)

@@ -7,7 +7,6 @@ import trio
 
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import Unavailable
-from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.requests.homes.home_table import Layout
 from tests.server.requests.homes.world import KEY, World, play
@@ -39,8 +38,8 @@ def test_an_isolated_home_waits_after_a_restart_until_it_is_forced(prefix: bytes
         homes, mover, sync = world.nodes["a0"].homes, world.nodes["a0"].mover, world.nodes["a0"].sync
         known, advice = homes.table.known(), f"run `everwrite home move {name} a --force`"
         assert (bool(sync.ready_reasons()), sync.problems()) == (True, [])
-        with pytest.raises(Unavailable, match="a has restarted, and too few regions have confirmed"):
-            await world.nodes["a0"].forwarder.write([prefix + KEY], b"", Level.ONE, 10.0, None)
+        await trio.sleep(10)
+        assert "a has restarted, and too few regions have confirmed" in homes.table.obstacle([prefix + KEY])
         assert (world.writers(b"cart"), sync.ready_reasons(), advice in str(sync.problems())) == (["a0"], [], True)
         with pytest.raises(Unavailable, match="region b can't be reached"):
             await mover.move(prefix, "a")

@@ -46,7 +46,7 @@ class Node:
             store, region, {b"jobs:": "a"}, coordination, remote, regions=regions, neighbours=neighbours,
             data_nodes=lambda its: [other for other in world.stores if other[0] == its],
         )  # fmt: skip
-        self.homes, self.forwarder, self.switch = parts.homes, parts.forwarder, parts.switch
+        self.homes, self.switch = parts.homes, parts.switch
         coordination.living_neighbours = lambda: [other for other in neighbours() if other in world.nodes]
         self.homes.table.greeted = {each.store_id: (other[0], other) for other, each in world.stores.items()}
         self.broadcast = Broadcast(remote, place=(region, name), regions=regions, neighbours=neighbours)

@@ -408,7 +408,7 @@ def test_a_write_that_finds_nothing_to_change_waits_for_what_it_has_found(
     region.host.store.put(b"k", b"v")
     region.acknowledge(region.host.store.last_timestamp)
     with region.host.connect() as peer, region.host.connect() as other:
-        peer.send(request("DEL", "k") + request("SET", "other", "v"))
+        peer.send(request("RENAME", "k", "other"))
         region.tick(lambda: region.asked)
         region.answer()
         region.tick(lambda: region.count("clients_held") == 1)

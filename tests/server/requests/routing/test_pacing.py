@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from everwrite.server.commands.resp.resp import split_replies
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.messages import Forward
 from everwrite.server.replication.protocol.wire.request_flags import (
@@ -19,7 +20,6 @@ from everwrite.server.replication.protocol.wire.request_flags import (
 )
 from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS
 from everwrite.server.requests.connections.connection import get_monotonic_ns, set_monotonic_ns
-from everwrite.server.requests.reactor.pipelined import split_replies
 from everwrite.server.requests.rpc.command_links import BatchSender, CommandLinks
 from tests.server.requests.routing.test_forwarding import MIB, PARTITIONS, Node
 from tests.support.serving import request, ticking
@@ -114,7 +114,7 @@ def test_a_link_with_a_backlog_is_congested(target, flags, unsent, expected):
         def answer(self, connection, number, replies, more, refused):
             answers.append((replies, refused))
 
-    sender = BatchSender(Carrier(), None)
+    sender = BatchSender(Carrier(), None, None)
     target.host.peers.on_served = sender.on_served
     links = CommandLinks(target.frontend, sender, None)
     links.serve(1, Forward(1, COMMANDS, Level.ONE, 2, 60_000, 1, GET, flags), (1, 1))
@@ -147,7 +147,7 @@ def test_the_other_clients_of_a_batch_go_on_while_one_does_not_read(node, connec
 @pytest.mark.parametrize(("flags", "sent"), [(0, BOUNDED), (RELAY, RELAY), (BLOCKING, BLOCKING)])
 def test_a_relay_is_not_asked_for_bounded_replies(flags, sent):
     carrier = Mock()
-    BatchSender(carrier, str).send_batch(1, 1, Level.ONE, 2, 10**9, 1, GET, flags)
+    BatchSender(carrier, str, None).send_batch(1, 1, Level.ONE, 2, 10**9, 1, GET, flags)
     assert carrier.forward.call_args.args[1].flags == sent
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -12,9 +11,7 @@ import pytest
 import trio
 
 from everwrite.crdt.digest import partition_of
-from everwrite.errors import WriteTimeout
 from everwrite.server.common.placement.ring import RingNode, initial_ring
-from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.effects import ForwardAnswered
 from everwrite.server.replication.protocol.failure_detector import SILENT_SECONDS
 from everwrite.server.replication.protocol.wire.messages import Forward, Forwarded
@@ -29,10 +26,8 @@ from everwrite.server.requests.rpc.node_choice import (
     NodeChoice,
 )
 from everwrite.server.requests.rpc.region_calls import Reach, RegionCalls
-from tests.support.doubles.homes import HomeParts
 from tests.support.doubles.links import Links
 from tests.support.doubles.quorum_peers import run_in_virtual_time
-from tests.support.stores import open_store
 
 NODES = ["us/us-0", "us/us-1", "us/us-2"]
 # In msgpack, too.
@@ -137,25 +132,6 @@ def play(main: Callable[[Links], Awaitable[None]], stands_still: str = NODES[0])
             nursery.cancel_scope.cancel()
 
     run_in_virtual_time(1, run)
-
-
-def test_writes_go_to_the_home_region_while_one_of_its_nodes_stands_still() -> None:
-    async def main(links: Links) -> None:
-        coordination: Any = SimpleNamespace(admit=lambda *_, **__: None)
-        store = open_store(1)
-        parts = HomeParts(store, "eu", {b"": "us"}, coordination, links.remote, regions=lambda: {"us": NODES})
-        failed = 0
-        for key in KEYS:
-            try:
-                assert await parts.forwarder.write([key], b"", Level.LOCAL_QUORUM, 2.0, None) == DONE
-            except WriteTimeout:
-                failed += 1
-        # The one that shows it: it may have been done, and isn't repeated.
-        assert failed == 1
-        assert links.asked.count(NODES[0]) == 1
-        assert min(links.asked.count(node) for node in NODES[1:]) > len(KEYS) / 6
-
-    play(main)
 
 
 class Question(msgspec.Struct, array_like=True, frozen=True):

@@ -30,6 +30,7 @@ class FakeClient:
     protocol: int = 2
     level: int = 0
     wrote_at: int = 0
+    wrote_away: int = 0
     closed: bool = False
     database: int = 0
 

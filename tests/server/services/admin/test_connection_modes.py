@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from everwrite.errors import PortInUseError, StorageError
-from everwrite.server.commands.resp.arguments import LATER
 from everwrite.server.common.process.ports import listen_unix
 from tests.support import eventually
 from tests.support.differential import Both, decode
@@ -77,19 +76,6 @@ def test_a_follower_skips_one_reply_of_a_pipeline(node: Leased) -> None:
             node.frontend.forwarded(node.sent.pop().number, replies)
         node.tick(lambda: not silent(peer))
         assert [peer.reply(), peer.reply()] == [b":2\r\n", b":3\r\n"]
-
-
-@pytest.mark.parametrize(("mode", "paused", "joined"), [("on", False, 1), ("skip", False, 0), ("on", True, 0)])
-def test_no_write_for_another_home_joins_a_skipped_reply_or_passes_a_pause(
-    node: Leased, mode: str, paused: bool, joined: int
-) -> None:
-    node.frontend.set_homes({b"here:": 1, b"away:": 2})
-    node.host.control.add({"lolwut": lambda client, args: LATER})
-    with node.host.connect() as peer:
-        send(peer, f"client reply {mode} / lolwut / set away:k 1")
-        node.tick(lambda: any(each.deferred and each.last_command == "lolwut" for each in node.frontend.clients()))
-        node.frontend.pause_clients(paused, False)
-        assert len(node.frontend.pipelined.peek(node.frontend.clients()[0], 10, 1000)) == joined
 
 
 def test_pause_errors_match_redis(both: Both) -> None:

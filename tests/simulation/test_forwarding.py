@@ -1,0 +1,133 @@
+"""Locks, pops and transfers of all regions at one home: random faults, and single ones that no client may notice."""
+
+from itertools import pairwise, product
+
+import pytest
+
+from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
+from everwrite.server.requests.homes.forwarding.server import HomeServer
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.failover import FailoverNode
+from tests.simulation.harness.runner import run_covering, run_seeds
+from tests.simulation.harness.witness import WitnessSite
+from tests.simulation.scenarios.ordering import PREFIX, QUEUE, OrderingScenario
+from tests.support.sampling import seed_range, sized
+
+pytestmark = pytest.mark.slow
+
+
+def test_histories_are_linearizable():
+    counts = run_covering("ordering", seed_range(sized(2, 200)), ["turns", "pops", "transfers"])
+    assert counts["answered"] > 0.7 * counts["requests"]
+
+
+class Served(OrderingScenario):
+    """Nodes with the server's timeouts, and a home that fails over. Two regions have a witness."""
+
+    def __init__(self, sizes, seed):
+        self.sizes = (sizes,)
+        super().__init__(seed, EngineDisk)
+        self.late_seconds = 0.002
+        self.begin()
+        while not self.world.counts.get("moves"):
+            self.administer(self.nodes[0], "moves", lambda regions: regions.mover.move(PREFIX, "r0", automatic=True))
+            self.wait(2)
+        self.wait(4)
+
+    def make_plan(self):
+        plan = super().make_plan()
+        self.witness = WitnessSite(self.world) if plan.regions == 2 else None
+        return plan
+
+    def make_node(self, disk):
+        node = FailoverNode(self, disk, self._region_of[disk.number - 1])
+        self.regions[node.identity.region].append(node)
+        return node
+
+    def node_of(self, region, *, leads):
+        return next(node for node in self.regions[region] if bool(node.leaders.leading) == leads)
+
+    def longest_pause(self, since):
+        """For how long a client has had no reply, at most."""
+        times = ([since, *(at for at in each if at > since), self.world.now] for each in self.answered_at.values())
+        return max(later - earlier for each in times for earlier, later in pairwise(each))
+
+
+def cut_uplink(cluster, node, cut):
+    for other in cluster.nodes:
+        if other.identity.region != node.identity.region:
+            cut(other, node)
+
+
+FAULTS = {
+    "killed": lambda cluster, node: node.crash(),
+    "silent": lambda cluster, node: [cluster.network.cut(node, other) for other in cluster.nodes if other is not node],
+    "frozen": lambda cluster, node: node.pause(5),
+    "without its uplink": lambda cluster, node: cut_uplink(cluster, node, cluster.network.cut),
+    "deaf": lambda cluster, node: cut_uplink(cluster, node, cluster.network.cut_one_way),
+}
+SAMPLE = [("r0", True, "killed"), ("r1", True, "silent"), ("r0", False, "without its uplink")]
+
+
+@pytest.mark.parametrize("seed", seed_range(sized(1, 3)))
+@pytest.mark.parametrize(("region", "leads", "fault"), sized(SAMPLE, [*product(("r0", "r1"), (True, False), FAULTS)]))
+def test_other_regions_get_every_reply_through_the_failure_of_one_node(region, leads, fault, seed):
+    cluster = Served((3, 3), seed)
+    victim = cluster.node_of(region, leads=leads)
+    cluster.spared = [victim] if fault in ("killed", "silent", "frozen") else []
+    cluster.start_clients()
+    cluster.wait(1 + cluster.random.random())
+    began = cluster.world.now
+    FAULTS[fault](cluster, victim)
+    cluster.wait(12)
+    assert cluster.longest_pause(began) < 10
+    cluster.finish()
+    cluster.check()
+    assert [each for each in cluster.unknown if each[1][0] == "r1"] == []
+
+
+@pytest.mark.parametrize("seed", seed_range(sized(1, 5)))
+@pytest.mark.parametrize("sizes", sized([(1, 1, 1)], [(1, 1, 1), (3, 3), (3, 3, 1)]))
+def test_a_failover_of_the_home_repeats_only_its_last_pops(sizes, seed):
+    cluster = Served(sizes, seed)
+    for number in range(2000):
+        cluster.send(cluster.nodes[0], [[b"RPUSH", QUEUE, b"%d" % number]], bool)
+    cluster.wait(1)
+    for region in cluster.regions:
+        cluster.running += 1
+        cluster._step(cluster.consumer(), (region, "consumer"), None)
+    cluster.wait(2)
+    began = cluster.world.now
+    for pair in product(cluster.regions["r0"], filter(None, [*cluster.nodes[sizes[0] :], cluster.witness])):
+        cluster.network.cut(*pair)
+    cluster.wait(12)
+    assert max(cluster.answered_at["r1", "consumer"]) > cluster.world.now - 1
+    cluster.finish()
+    first = {}
+    for pop in cluster.pops:
+        assert first.setdefault(pop.value, pop) is pop or began - 1 < first[pop.value].end < began + 5
+    left = cluster.ask(cluster.nodes[-1], b"LRANGE", QUEUE, b"0", b"-1")
+    assert 2000 - len({*first, *left}) <= cluster.doubts["pops"] <= len(sizes)
+
+
+async def _at_once(*_):
+    return True
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("owner", "name", "planted", "found"),
+    [
+        (RegionLogs, "reach", _at_once, "stale data"),
+        (RegionLogs, "written_here", lambda *_: Frontier(), "stale data"),
+        (HomeServer, "_inquire", lambda self, *_: _not_run(self), "twice|lost|transfers"),
+    ],
+)
+def test_a_planted_fault_is_found(monkeypatch, owner, name, planted, found):
+    monkeypatch.setattr(owner, name, planted)
+    with pytest.raises(AssertionError, match=found):
+        run_seeds("ordering", "engine", range(60))
+
+
+async def _not_run(server):
+    return server._not_run()
