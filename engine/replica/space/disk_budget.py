@@ -145,6 +145,7 @@ class DiskBudget(GrowthGuard):
         self._garbage: int | None = None  # estimated during this shortage
         self._estimate_at = self._flushed_at = 0.0
         self._lacked_at = 0.0, 0.0  # when a write first and last found no space, without a pause in between
+        self._outrun_until = 0.0  # until when a lack of space counts as one that maintenance will end
         self._wanted_free = 0  # see `ask_log_for`
         # No property: a signal handler that raised in Python code would fail the writer's commit.
         self.throttled_until = 0.0
@@ -444,6 +445,8 @@ class DiskBudget(GrowthGuard):
         self._is_paced = not self.is_full and self.headroom_bytes - self._promised_bytes() < 2 * self._reserve
         if not self._is_paced:
             self._pace.stop()
+        if self._is_paced or self._free < self._working_bytes <= self._releasable_bytes:
+            self._outrun_until = time.monotonic() + WAITING_SECONDS
 
     def _lag_left(self, now: float) -> int:
         """How much further the slowest replica may fall behind before the short log is cut past it."""
@@ -573,12 +576,13 @@ class DiskBudget(GrowthGuard):
         """Whether the log or a flush has only outrun compaction, or the release of old log and ballast."""
         with self._lock:
             now, (first, last) = time.monotonic(), self._lacked_at
-            if not (self._measure() and (self._is_paced or self._free < self._working_bytes <= self._releasable_bytes)):
+            # Maintenance may have found space since the refusal, and a failed flush is retried only later.
+            is_waiting = now < last + WAITING_SECONDS
+            if not (self._measure() and (is_waiting or now < self._outrun_until)):
                 return False
             if not self._tenant.lacks_space():
-                # Maintenance may have found space between the refusal and this question.
-                return now < last + WAITING_SECONDS
-            first = now if now > last + WAITING_SECONDS else first
+                return is_waiting
+            first = first if is_waiting else now
             self._lacked_at = first, now
             self._wanted_free = max(self._wanted_free, 2 * self.table_bytes + self._working_bytes)
         self._tenant.hurry()
