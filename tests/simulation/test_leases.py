@@ -37,11 +37,6 @@ def test_a_seed_replays_through_the_request_path(mode: str) -> None:
 
 
 @pytest.mark.soak
-def test_leaders_catch_up_after_a_removed_node_has_connected_once_more() -> None:
-    assert run_seeds("leases", "engine", [1023])["ring changes"]
-
-
-@pytest.mark.soak
 @pytest.mark.parametrize("first", parts(600, 100))
 def test_histories_are_linearizable_in_many_runs(first: int) -> None:
     events = (

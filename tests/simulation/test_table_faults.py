@@ -16,18 +16,22 @@ from tests.support.small_parts import use_small_parts
 MODES = pytest.mark.parametrize("mode", ["tables", "tables-transactions"])
 
 
+def some_run_has(mode, event):
+    """Runs seeds until one has the event, since any change of the protocol changes what a seed meets."""
+    runs = (run_seeds(mode, "engine", [seed]) for seed in range(1, 10))
+    return any(count and event in what for counts in runs for what, count in counts.items())
+
+
 @pytest.mark.slow
 @MODES
 def test_histories_are_correct_with_damaged_tables(mode):
-    counts = run_seeds(mode, "engine", [1])
-    assert any(count for what, count in counts.items() if "repaired from" in what)
+    assert some_run_has(mode, "repaired from")
 
 
 @pytest.mark.soak
 def test_histories_are_correct_when_every_collection_travels_in_parts(monkeypatch):
     use_small_parts(monkeypatch, 20)
-    counts = run_seeds("tables-transactions", "engine", [1])
-    assert any(count for what, count in counts.items() if "repaired from peers" in what)
+    assert some_run_has("tables-transactions", "repaired from peers")
 
 
 @pytest.mark.soak

@@ -97,6 +97,17 @@ def test_a_tail_that_appears_during_a_survey_gets_another_one() -> None:
 
 
 @pytest.mark.slow
+def test_the_log_of_a_removed_node_that_has_connected_once_more_counts_as_left_behind() -> None:
+    network = NetworkWithLeases(4, 3)
+    network.run(1.0)
+    replicator = network.alive()[0].replicator
+    member, origin = next(iter(replicator.peers)), 0x7777_0001
+    replicator.peers.settle(replicator.identity._replace(node="removed")).told(origin, {})
+    member.acked[origin] = 5
+    assert replicator.filling._survey.left_behind() == {origin: 5}
+
+
+@pytest.mark.slow
 def test_a_survey_that_cannot_end_is_reported() -> None:
     network = NetworkWithLeases(4, 3, settings=ReplicationSettings(leaving_patience=5.0))
     node, other, *_ = network.alive()
