@@ -319,21 +319,24 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
 
 @config.command(cls=_NodeCommand)
 @click.option("--origin", is_flag=True, help="Show the source of each value.")
+@click.option("--secrets", is_flag=True, help="Show alert_webhook and alert_command, which often hold credentials.")
 @output_option
-def show(origin: bool, output: str, file: Path | None, **options: Any) -> None:
+def show(origin: bool, secrets: bool, output: str, file: Path | None, **options: Any) -> None:
     """Print the settings of a single node.
 
     These are the settings that `serve` would use with the same flags, environment and file. The main ones come first.
     """
     loaded = _loaded(file, options)
-    from everwrite.server.common.settings.writer import to_toml
-
-    if output == "text":
-        click.echo(to_toml(loaded.config, loaded.origins if origin else None), nl=False)
-        return
     import msgspec
 
-    values = msgspec.to_builtins(loaded.config, enc_hook=str)
+    from everwrite.server.common.settings.writer import to_toml
+
+    hidden = [name for name in ("alert_webhook", "alert_command") if getattr(loaded.config, name) and not secrets]
+    shown = msgspec.structs.replace(loaded.config, **dict.fromkeys(hidden, "(redacted)"))
+    if output == "text":
+        click.echo(to_toml(shown, loaded.origins if origin else None), nl=False)
+        return
+    values = msgspec.to_builtins(shown, enc_hook=str)
     click.echo(json.dumps({"settings": values, "origins": loaded.origins} if origin else values, indent=2))
 
 

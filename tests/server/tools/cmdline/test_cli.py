@@ -158,6 +158,13 @@ def test_config_show_as_json(ew: Command) -> None:
     assert both["origins"]["region"] == "EVERWRITE_REGION"
 
 
+@pytest.mark.parametrize("output", ["text", "json"])
+def test_config_show_hides_credentials_unless_asked(ew: Command, output: str) -> None:
+    flags = f"--output={output}", "--alert-webhook=https://u:s3cret@127.0.0.1/s3cret", "--alert-command=page s3cret"
+    assert "s3cret" not in ew.output("config", "show", "--origin", *flags)
+    assert ew.output("config", "show", "--secrets", *flags).count("s3cret") == 3
+
+
 def test_config_show_is_a_file_that_gives_the_same(ew: Command, tmp_path: Path) -> None:
     flags = ["--peer=apac=127.0.0.1:1", "--peer=eu/eu-0=[::1]:2", "--certs-ca=/a", "--certs-cert=/b", "--certs-key=/c"]
     first = ew.output("config", "show", "--data=/d", *flags)
