@@ -207,15 +207,19 @@ class Node:
         eventually(lambda: json.loads(http_get(self.http_port, "/v1/status")[1])["state"] != "starting")
         return self
 
-    def launch(self) -> None:
-        """Start it, and don't wait."""
+    @property
+    def is_running(self) -> bool:
+        return self._background is not None and self._background.process.poll() is None
+
+    def launch(self, *options: str) -> None:
+        """Start it with these further options, and don't wait."""
         self.end()
         ports = [
             f"--redis-port={self.redis_port}",
             f"--http-port={self.http_port}",
             f"--peer-port={self.peer_port}",
         ]
-        arguments = ["serve", "--data=data", *ports, *self.options]
+        arguments = ["serve", "--data=data", *ports, *self.options, *options]
         self._background = Background(arguments, self.folder, "node", self.variables, python=self.python)
 
     def wait_ready(self) -> Self:
@@ -257,6 +261,9 @@ class Region:
         self.api: list[Node] = []  # nodes without data
         self._retired: list[Node] = []
         self._far = [node for region in beside for node in region.nodes]
+        self._others = [*beside]
+        for region in beside:
+            region._others.append(self)
         if not beside:
             certs.init_authority(folder / "certs")
             certs.add_token_key(folder / "certs")
@@ -320,9 +327,11 @@ class Region:
         self._retired.append(node)
 
     def start(self) -> Self:
-        """Start all nodes and wait until each counts on all of them for a quorum."""
+        """Start all nodes and wait until each counts on all for a quorum. The first region founds the cluster."""
+        founds = self._others and not any(node.is_running for region in self._others for node in region.nodes)
         for node in self.nodes + self.api:
-            node.launch()
+            can_found = node.python == sys.executable and not (node.folder / "data").exists()
+            node.launch(*["--found-cluster=true"] if founds and can_found else [])
         for node in self.nodes + self.api:
             node.wait_ready()
         self.wait_whole()

@@ -616,7 +616,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ] = False
     join_cluster: Annotated[
         bool,
-        msgspec.Meta(description="For an added region: a new node holds its clients until it has reached the cluster."),
+        msgspec.Meta(description="For an added region: a new node never founds a cluster with other new ones."),
+    ] = False
+    found_cluster: Annotated[
+        bool,
+        msgspec.Meta(description="A new node serves without reaching another region. Remove it after the first start."),
     ] = False
     max_clock_drift_ms: Annotated[
         int,

@@ -25,7 +25,7 @@ __all__ = ["FirstSettings"]
 
 logger = logging.getLogger("everwrite.standby")
 
-# The first region of a cluster has to serve before its peers exist.
+# After that, the loading gate keeps the clients of an unreached node out.
 CONTACT_SECONDS_MAX: Final = 5.0
 ASK_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.1
@@ -79,7 +79,7 @@ class FirstSettings:
         if hello.scoped and not self.holds and self._store.key_count() and self._is_alone():
             logger.error(
                 "this region took writes before it reached its cluster: those to regional prefixes or databases are "
-                "hidden now, or merge into the keeper's keys. Add regions with join_cluster [event=scopes_missed]"
+                "hidden now, or merge into the keeper's keys [event=scopes_missed]"
             )
         self._scoped |= hello.scoped
         if hello.scoped or self._joins:

@@ -35,7 +35,7 @@ ASK_AGAIN_SECONDS: Final = 1.0
 REBUILD_AFTER_SECONDS: Final = 30.0
 NEXT_STEP: Final = "restart on the result of `everwrite doctor DIRECTORY --salvage NEW`, or on an empty directory"
 ALONE: Final = (
-    "no other node of its region has a copy. Move the data directory aside and start the node with join_cluster: "
+    "no other node of its region has a copy. Move the data directory aside and start the node again: "
     "it bootstraps from the other regions. `everwrite doctor DIRECTORY --salvage NEW` recovers the writes that had "
     "not reached them"
 )

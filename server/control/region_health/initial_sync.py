@@ -5,9 +5,9 @@ applied what its neighbours and each other region had at first contact. The file
 (docs/internals/formats/ring.md). The logs of a region that has rebalanced skip the partitions that their authors have
 handed off, so a new store also waits for a survey, which fetches these.
 
-A region that was never reached is not waited for: the first region of a cluster has to serve before the others exist.
-A region that is added to a cluster has to reach at least one. A region that fails during the copy is waited for only if
-no bootstrapped node can replace it as the source.
+A new store has to reach one other region, or a bootstrapped neighbour, unless it is told to found a cluster. It does
+not wait for further regions that it has never reached. A region that fails during the copy is waited for only if no
+bootstrapped node can replace it as the source.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from everwrite.server.common.placement.plan import left_to_move
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
 from everwrite.server.control.region_health.health import Health
+from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.reports import has_run
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.replicator.repair.bootstrap import Filling
@@ -40,7 +41,7 @@ logger = logging.getLogger("everwrite.health")
 GRACE_SECONDS: Final = 1.0
 # A survey needs every data node of the cluster. One that is down must not keep a new node out of service.
 SURVEY_PATIENCE_SECONDS: Final = 120.0
-UNREACHED: Final = "the node is bootstrapping: it has not reached its cluster"
+UNREACHED: Final = "the node is bootstrapping: it has not reached its cluster (found_cluster starts a new one)"
 
 
 class _Progress(msgspec.Struct, frozen=True):
@@ -60,9 +61,9 @@ class _Progress(msgspec.Struct, frozen=True):
 class InitialSync:
     """The bootstrap state of one node. Create it before replication starts, which makes a new store a used one.
 
-    `joins`: the node was started with `join = true`. `awaits_cluster()`: it started empty with `join_cluster = true`,
-    and lacks the cluster's settings. `has_copied_region(now)`: see `Rejoin.has_copied`. `has_erased_keys()`: a restored
-    store has yet to apply the cluster's erasures. Raises what `storage` raises.
+    `joins` and `founds`: the settings `join` and `found_cluster`. `awaits_cluster()`: the node started empty with
+    `join_cluster`, and lacks the cluster's settings. `has_copied_region(now)`: see `Rejoin.has_copied`.
+    `has_erased_keys()`: a restored store has yet to apply the cluster's erasures. Raises what `storage` raises.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class InitialSync:
         surveyor: Filling,
         *,
         joins: bool,
+        founds: bool,
         awaits_cluster: Callable[[], bool] = lambda: False,
         has_copied_region: Callable[[float], bool] = lambda _now: True,
         has_erased_keys: Callable[[], bool] = lambda: False,
@@ -83,7 +85,7 @@ class InitialSync:
         self._health = health
         self._storage = storage
         self._surveyor = surveyor
-        self._joins = joins
+        self._joins, self._founds = joins, founds
         self._awaits_cluster = awaits_cluster
         self._has_copied_region = has_copied_region
         self._has_erased_keys = has_erased_keys
@@ -138,9 +140,19 @@ class InitialSync:
         """Whether the node lacks its ring, or has lacked another region's data long enough to steer clients away."""
         if self._membership.ring is None:
             return True
-        if self.reasons(now) and self._progress.added:
+        if self.reasons(now) and (self._progress.added or self._needs_contact()):
             return True
         return self._behind_since is not None and now - self._behind_since >= GRACE_SECONDS
+
+    def _far_peers(self) -> list[Peer]:
+        ignored = {self._membership.identity.region, *self._membership.left_out}
+        return [peer for peer in self._membership.peers if peer.region not in ignored]
+
+    def _needs_contact(self) -> bool:
+        """Whether other regions may have data, so that the node must not serve before it has a source for it."""
+        if self._was_ready or self._is_newcomer or self._progress.served:
+            return False
+        return self._progress.added or (not self._founds and bool(self._far_peers()))
 
     def _gains_partitions(self, ring: Ring) -> bool:
         if ring is not self._gains[0]:
@@ -149,12 +161,11 @@ class InitialSync:
         return self._gains[1]
 
     def _follow_regions(self, now: float) -> list[str]:
-        membership, added = self._membership, self._progress.added
+        membership, far = self._membership, self._far_peers()
         # Without the settings, a region that has answered may be as new and empty as this one.
         if self._awaits_cluster():
             return [UNREACHED]
         ignored = {membership.identity.region, *membership.left_out}
-        far = [peer for peer in membership.peers if peer.region not in ignored]
         for peer in far:
             if peer.origin is not None:
                 self._targets.setdefault(peer.region, {}).setdefault(peer.origin, dict(peer.acked))
@@ -164,7 +175,7 @@ class InitialSync:
             for region in sorted({*self._progress.regions, *self._targets} - ignored)
         }
         is_last_region = membership.left_out and not far
-        if added and not (regions or is_last_region or self._was_ready or self._has_bootstrapped_peer(now)):
+        if self._needs_contact() and not (regions or is_last_region or self._has_bootstrapped_peer(now)):
             return [UNREACHED]
         behind = [region for region, arrived in regions.items() if not arrived]
         dialled = {p.region for p in far if p.last_error is None and (not p.idle or p.redial_at is not None)}

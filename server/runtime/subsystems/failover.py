@@ -79,6 +79,7 @@ class Failover:
             RingFile(config.data, "bootstrap"),
             replicator.filling,
             joins=config.join,
+            founds=config.found_cluster,
             awaits_cluster=lambda: regions.first_settings.joins,
             has_copied_region=self._rejoin.has_copied,
             has_erased_keys=regions.erasures.agent.may_have_erased_keys,

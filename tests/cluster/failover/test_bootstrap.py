@@ -114,6 +114,28 @@ def test_an_emptied_region_refuses_commands_until_it_has_copied_another(tmp_path
         await_data(eu.nodes)
 
 
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_an_emptied_region_waits_for_another_one(tmp_path, nodes):
+    with ExitStack() as stack:
+        us = Region(tmp_path, 1, *OPTIONS, name="us")
+        eu = Region(tmp_path, nodes, *OPTIONS, name="eu", beside=[us])
+        for node in us.nodes + eu.nodes:
+            stack.callback(node.end)
+            node.launch()
+        for node in us.nodes + eu.nodes:
+            node.wait_ready()
+        fill(us.nodes[0])
+        us.stop()
+        empty(eu.nodes)
+        for node in eu.nodes:
+            node.launch()
+        for node in eu.nodes:
+            assert "OK" not in outcomes(node.wait_started(), "ONE")
+            assert "has not reached its cluster" in reasons(node)
+        us.start()
+        await_data(eu.nodes)
+
+
 @pytest.mark.parametrize(
     ("nodes", "join"), [(3, False), *(pytest.param(*each, marks=pytest.mark.soak) for each in [(3, True), (4, False)])]
 )

@@ -68,6 +68,7 @@ def test_a_node_that_is_ahead_says_so_and_is_repaired(tmp_path: Path) -> None:
             store.set_time(store.now_ms() + HOURS_MS)
             store.put(b"future", b"kept", ttl=600)
         west.launch()
+        east.options.append("--found-cluster=true")  # its peer refuses it
         east.start()
         status, body = http_get(east.http_port, "/readyz")
         assert status == 503

@@ -47,6 +47,7 @@ def live(tmp_path_factory: pytest.TempPathFactory, certificates: Path) -> Iterat
     configuration.write_text(
         f"""
 region = "home"
+found_cluster = true
 peers = [{{ region = "guest", node = "guest-0", address = "{HOST}:{free_port()}" }}]
 
 [certs]

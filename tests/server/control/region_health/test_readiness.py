@@ -24,7 +24,7 @@ from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.residency import Residency
 
 OWN, US, DEAD = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
-UNREACHED = ["the node is bootstrapping: it has not reached its cluster"]
+UNREACHED = ["the node is bootstrapping: it has not reached its cluster (found_cluster starts a new one)"]
 COPYING = ["the node is bootstrapping: it is copying the data of us"]
 
 
@@ -75,7 +75,8 @@ def report(region: str, node: str, **fields: Any) -> HealthReport:
 class NewNode:
     """Node eu/a with an empty store, dialling one peer in region us."""
 
-    def __init__(self, directory: Path, *, joins: bool = False, awaits_cluster: bool = False) -> None:
+    def __init__(self, directory: Path, *, joins=False, awaits_cluster=False, founds=False) -> None:
+        self.founds = founds
         self.names: list[tuple[bytes, bytes]] = []
         self.store: Any = SimpleNamespace(
             origin=OWN, store_id=OWN >> 16, applied={}, user_changes=0, system_items=lambda _prefix: self.names
@@ -103,6 +104,7 @@ class NewNode:
             self.file,
             self,
             joins=self.joins,
+            founds=self.founds,
             awaits_cluster=lambda: self.awaits_cluster,
             has_copied_region=lambda _now: self.copied_region,
         )
@@ -120,7 +122,7 @@ class NewNode:
 
 def test_a_new_region_waits_for_the_data_across_restarts_and_only_once(tmp_path: Path) -> None:
     node = NewNode(tmp_path)
-    assert node.sync.reasons(0.0) == ["the node is bootstrapping: it is connecting to us"]
+    assert node.sync.reasons(0.0) == UNREACHED
     node.peer.told(US, {US: 100})
     node.store.applied, node.store.user_changes = {US: 15}, 15
     assert node.sync.reasons(0.0) == node.sync.reasons(1000.0) == COPYING
@@ -137,8 +139,9 @@ def test_a_new_region_waits_for_the_data_across_restarts_and_only_once(tmp_path:
 
 
 @pytest.mark.parametrize("writes", [0, 1])
-def test_the_first_region_serves_alone_and_once_in_service_stays_ready(tmp_path: Path, writes: int) -> None:
-    node = NewNode(tmp_path)
+def test_a_founder_serves_alone_and_once_in_service_stays_ready(tmp_path: Path, writes: int) -> None:
+    node = NewNode(tmp_path, founds=True)
+    assert node.sync.reasons(0.0) == ["the node is bootstrapping: it is connecting to us"]
     node.dial_fails()
     node.store.user_changes = writes
     assert node.sync.reasons(0.0) == []
@@ -149,9 +152,11 @@ def test_the_first_region_serves_alone_and_once_in_service_stays_ready(tmp_path:
     assert node.sync.reasons(3.0) == []
 
 
+@pytest.mark.parametrize("store", ["added", "emptied", "restored"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_an_added_region_whose_first_dial_fails_is_not_ready_before_it_has_the_data(tmp_path, restarts):
-    node = NewNode(tmp_path, awaits_cluster=True)
+def test_a_region_whose_first_dial_fails_is_not_ready_before_it_has_the_data(tmp_path, restarts, store):
+    node = NewNode(tmp_path, awaits_cluster=store == "added")
+    node.store.key_count = lambda: 1000 * (store == "restored")
     node.awaits_cluster = False
     if restarts:
         node.restart()
@@ -164,7 +169,7 @@ def test_an_added_region_whose_first_dial_fails_is_not_ready_before_it_has_the_d
 
 
 def test_a_restored_region_that_was_serving_outlives_a_region_that_fails_during_the_copy(tmp_path):
-    node = NewNode(tmp_path)
+    node = NewNode(tmp_path, founds=True)
     node.store.key_count = lambda: 1000
     node.dial_fails()
     assert node.sync.reasons(0.0) == []
@@ -175,6 +180,23 @@ def test_a_restored_region_that_was_serving_outlives_a_region_that_fails_during_
     node.dial_fails()
     assert node.sync.reasons(0.0) == COPYING
     assert node.sync.reasons(STUCK_SECONDS) == []
+
+
+def test_empty_regions_found_a_cluster_when_they_meet(tmp_path):
+    node = NewNode(tmp_path)
+    node.dial_fails()
+    assert node.sync.reasons(1000.0) == UNREACHED
+    node.peer.told(US, {})
+    assert (node.sync.reasons(1000.0), node.sync.done) == ([], True)
+
+
+def test_an_emptied_node_without_a_remote_link_waits_for_a_bootstrapped_neighbour(tmp_path):
+    node = NewNode(tmp_path)
+    node.dial_fails()
+    node.health.heard(0.0, report("eu", "b", bootstrapping=True))
+    assert node.sync.reasons(0.0) == UNREACHED
+    node.health.heard(0.5, report("eu", "b"))
+    assert node.sync.reasons(0.5) == []
 
 
 def test_an_added_region_does_not_bootstrap_from_another_empty_one(tmp_path):
@@ -257,7 +279,7 @@ def test_a_joining_node_waits_for_its_partitions_but_not_for_later_changes(tmp_p
 
 @pytest.mark.parametrize("joins", [False, True])
 def test_an_emptied_member_lacks_data_until_it_has_copied_its_region_once(tmp_path, joins):
-    node = NewNode(tmp_path, joins=joins)
+    node = NewNode(tmp_path, joins=joins, founds=True)
     for copied, lacks in (False, True), (True, False), (False, False):
         node.restart()
         node.dial_fails()
@@ -278,7 +300,7 @@ def test_a_region_that_fails_during_the_copy_is_awaited_only_without_another_sou
 
 
 def test_a_new_cluster_serves_again_if_its_second_region_fails_after_the_hello(tmp_path):
-    node = NewNode(tmp_path)
+    node = NewNode(tmp_path, founds=True)
     node.dial_fails()
     assert not node.sync.lacks_data(0.0)
     node.peer.told(US, {US: 100})
