@@ -53,6 +53,11 @@ class Markers:
                 self.cluster.command(region, DATABASE, *words)
             self.keys.remove(gone)
 
+    def write_one(self, name):
+        key = self._key(name)
+        until(lambda: self._set(self.allowed[0], "LOCAL_QUORUM", key), "a write")
+        return key
+
     def _set(self, region, level, key):
         with Connection(self.cluster.first_up(region), DATABASE, level) as connection:
             return connection.call("SET", key, self.marker)
@@ -61,10 +66,10 @@ class Markers:
         self.cluster.note(f"search the files of {self.outside}")
         return [name for node in self.cluster.up(self.outside) for name in files_with(node.folder, self.marker)]
 
-    def in_traffic(self):
+    def in_traffic(self, marker=None):
         """The starts of the messages with the marker since the last call, newest first."""
         messages = self.cluster.network.recorder.take(self.outside)
-        return (message[:40] for message in reversed(messages) if contains(message, self.marker))
+        return (message[:40] for message in reversed(messages) if contains(message, marker or self.marker))
 
     def in_sink(self, region):
         said, records = self.run.sinks[Place(0)].snapshot(self.cluster.first_up(region), DATABASE)
@@ -154,9 +159,9 @@ def restrict_and_release(run, rng, fault):
     run.load.resume()
     with faults[0]:
         markers.restrict(markers.allowed)
+        prompt = markers.write_one("right after the command")
     markers.wait(restricted=True)
-    markers.in_traffic()
-    leaks, backup = markers.in_files(), cluster.new_path("backup")
+    leaks, backup = [*markers.in_traffic(prompt), *markers.in_files()], cluster.new_path("backup")
     with Connection(cluster.first_up(markers.allowed[0])) as subscriber:
         subscriber.call("SUBSCRIBE", b"__keyspace@%d__:%s" % (DATABASE, min(markers.keys)))
     with faults[1]:

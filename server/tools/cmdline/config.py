@@ -10,10 +10,10 @@ from typing import Any
 
 import click
 
-from everwrite.errors import ConfigError, UnreachableError
+from everwrite.errors import ConfigError, DeadlineError, UnreachableError
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS, rank
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, Seconds, echo_line, output_option, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
     approve,
     dry_run_option,
@@ -23,6 +23,7 @@ from everwrite.server.tools.cmdline.support.plans import (
     setting_text,
     yes_option,
 )
+from everwrite.server.tools.cmdline.support.progress import ProgressLine
 from everwrite.server.tools.cmdline.traffic.exabgp import exabgp
 from everwrite.server.tools.cmdline.traffic.haproxy import haproxy
 
@@ -33,6 +34,10 @@ LOOK_SECONDS = 0.5
 expect_option = click.option(
     "--expect", type=click.IntRange(0), metavar="VERSION", help="Only if this is the current version."
 )
+wait_option = click.option(
+    "--wait", type=Seconds(0), default="1h", show_default=True, metavar="DURATION",
+    help="How long to wait until changed residency rules are enforced. The change goes on afterwards.",
+)  # fmt: skip
 force_option = click.option("--force", is_flag=True, help="Override the refusals that offer this.")
 
 
@@ -105,6 +110,7 @@ def get(paths: tuple[str, ...], address: str, output: str) -> None:
 @yes_option
 @force_option
 @expect_option
+@wait_option
 @node_option
 @output_option
 def set_settings(
@@ -114,6 +120,7 @@ def set_settings(
     yes: bool,
     force: bool,
     expect: int | None,
+    wait: int,
     address: str,
     output: str,
 ) -> None:
@@ -133,9 +140,7 @@ def set_settings(
         except ConfigError as error:
             raise ConfigError(f"{file}: {error}") from None
     body |= _conditions(expect, force=force)
-    _change(address, body, review(address, {"config": body}, output, dry_run=dry_run, yes=yes), output)
-    if any(path.endswith((".regions", ".standby")) for path in body["changes"]):
-        click.echo("residency changes in the background: `everwrite status --wait 1h` waits until it holds", err=True)
+    _change(address, body, review(address, {"config": body}, output, dry_run=dry_run, yes=yes), wait, output)
 
 
 @config.command()
@@ -145,10 +150,19 @@ def set_settings(
 @yes_option
 @force_option
 @expect_option
+@wait_option
 @node_option
 @output_option
 def rollback(
-    version: int, with_nodes: bool, dry_run: bool, yes: bool, force: bool, expect: int | None, address: str, output: str
+    version: int,
+    with_nodes: bool,
+    dry_run: bool,
+    yes: bool,
+    force: bool,
+    expect: int | None,
+    wait: int,
+    address: str,
+    output: str,
 ) -> None:
     """Restore an earlier VERSION as a new version."""
     body: dict[str, Any] = {"version": version}
@@ -162,7 +176,7 @@ def rollback(
         body["changes"] = {path: None for path in removed if path.endswith((".regions", ".standby"))}
     body |= _conditions(expect, force=force)
     if not dry_run:
-        _change(address, body, approve(address, {"config": body}, yes=yes), output)
+        _change(address, body, approve(address, {"config": body}, yes=yes), wait, output)
         return
     _preview_rollback(address, version, expect, output, with_nodes=with_nodes)
     preview(address, {"config": body}, output)
@@ -277,9 +291,37 @@ def _conditions(expect: int | None, *, force: bool) -> dict[str, object]:
     return {"expect": expect, "force": True} if force else {"expect": expect}
 
 
-def _change(address: str, body: dict[str, Any], confirmed: int | None, output: str) -> None:
+def _change(address: str, body: dict[str, Any], confirmed: int | None, wait: int, output: str) -> None:
+    from everwrite.server.common.settings.residency_settings import rules_in
+
     body = body if confirmed is None else body | {"expect": confirmed}
-    _tell_found(call_node(address, "POST", "/v1/config", json.dumps(body).encode()), output)
+    found = call_node(address, "POST", "/v1/config", json.dumps(body).encode())
+    _tell_found(found, output)
+    is_complete = "settings" in body or "version" in body
+    concerns_rules = is_complete or any(path.endswith((".regions", ".standby", ".keeper")) for path in body["changes"])
+    if concerns_rules and (rules := rules_in(settings_by_path(found["settings"]))):
+        _await_rules(address, [str(rule) for rule in rules], wait)
+
+
+def _await_rules(address: str, rules: list[str], seconds: int) -> None:
+    """Return once no link carries a key against these residency rules. Raises `DeadlineError` after `seconds`."""
+    deadline, line = time.monotonic() + seconds, ProgressLine()
+    try:
+        while True:
+            status, state = call_node(address, "GET", "/v1/cluster")["residency"], "the node has other rules"
+            if status is not None and status["rules"] == rules:
+                if status["hold"] or status["phase"] in ("purge", "done"):
+                    return
+                state = "; ".join([f"phase {status['phase']}", *map(": ".join, status["pending"].items())])
+            if time.monotonic() >= deadline:
+                raise DeadlineError(
+                    f"the residency rules are stored, but not enforced yet ({state}). The change goes on: repeat the "
+                    "command to wait for it"
+                )
+            line.show(f"changing residency: {state}")
+            time.sleep(LOOK_SECONDS)
+    finally:
+        line.clear()
 
 
 # ---- what is shown ----

@@ -144,7 +144,7 @@ def test_work_that_needs_every_node(site):
     site.run("erase", "user:1", "--yes")
     site.solve("erasure")
     site.wait_healthy()
-    site.must("config", "set", "buckets.eu:.regions=eu", "--yes")
+    site.run("config", "set", "buckets.eu:.regions=eu", "--yes", "--wait=0")
     site.stop("us-0")
     site.solve("residency")
 

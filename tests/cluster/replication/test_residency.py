@@ -305,7 +305,9 @@ def test_a_restarted_node_repeats_the_audit_line_that_a_crash_may_have_lost(lab)
 def test_a_rule_that_waits_for_a_region_is_listed_and_cancelled(lab):
     tool(lab, FIRST, "config", "lead", FIRST)
     lab.control("kill", SECOND)
-    tool(lab, FIRST, "config", "set", f"buckets.eu:.regions={FIRST}")
+    assert "not enforced yet" in tool(
+        lab, FIRST, "config", "set", f"buckets.eu:.regions={FIRST}", "--wait=1s", check=False
+    )
     eventually(lambda: f"waits for {SECOND}/{SECOND}-0: not reporting" in tool(lab, OUTSIDE, "operations"))
     assert "no operation 'other' is running" in tool(lab, OUTSIDE, "operations", "--cancel=other", check=False)
     tool(lab, OUTSIDE, "operations", "--cancel=residency")

@@ -166,12 +166,30 @@ def node() -> FakeNode:
     return FakeNode()
 
 
+def in_phase(phase: str) -> dict[str, Any]:
+    return {"rules": ["bucket us: only in us-east"], "hold": False, "phase": phase, "pending": {"eu/eu-0": "working"}}
+
+
 @pytest.fixture
-def run(node: FakeNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Any:
+def residency() -> list[Any]:
+    """The successive states of residency; the last one stays."""
+    return [in_phase("done")]
+
+
+@pytest.fixture
+def run(
+    node: FakeNode,
+    residency: list[Any],
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+) -> Any:
     node.access = Mock()
     monkeypatch.chdir(tmp_path)
 
     def call_node(_address: str, method: str, path: str, body: bytes | None = None) -> Any:
+        if path == "/v1/cluster":
+            return {"residency": residency.pop(0) if len(residency) > 1 else residency[0]}
         status, answer = call(node, method, path, body or b"")
         if status >= 400:
             raise ServerError(answer["error"]["message"], code=answer["error"]["code"])
@@ -250,6 +268,19 @@ def test_a_dry_run_prints_the_plan_and_fails_if_it_is_refused(run: Any) -> None:
     status, said = run("set", "buckets.us:*.regions=us-east", "--dry-run")
     assert (status, "refused: the prefix us:* is literal" in said) == (1, True)
     assert json.loads(run("set", "features.alerts=off", "--dry-run", "--output=json")[1])["version"] == 0
+
+
+def test_a_residency_rule_succeeds_only_once_it_is_enforced(run: Any, residency: list[Any], monkeypatch: Any) -> None:
+    monkeypatch.setattr("everwrite.server.tools.cmdline.config.LOOK_SECONDS", 0)
+    rule = "set", "buckets.us:.regions=us-east"
+    Path("all.toml").write_text('[buckets."us:"]\nregions = "us-east"\n')
+    residency[:] = [in_phase("narrow")]
+    for command in rule, rule, ("set", "--file=all.toml"), ("rollback", "1"):
+        status, said = run(*command, "--wait=0")
+        assert (status, "not enforced yet (phase narrow; eu/eu-0: working)" in said) == (1, True)
+    assert run("set", "features.alerts=off")[0] == 0
+    residency[:] = [None, in_phase("done") | {"rules": ["earlier"]}, in_phase("drain"), in_phase("purge")]
+    assert (run(*rule)[0], residency) == (0, [in_phase("purge")])
 
 
 def test_a_terminal_is_asked_and_its_answer_counts_for_one_version(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
