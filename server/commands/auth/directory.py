@@ -70,6 +70,7 @@ class Directory:
     Attributes:
         users: By name, as they apply at this node.
         records: The record of each user, by name.
+        assumed_default: The record that applies to `default` until the store has one.
         keeps_histories: Whether the cluster version allows the histories that merge concurrent edits.
         local_digests: Of the passwords that this node's settings give the user `default`.
         watchers: Called with the previous `users` after each change.
@@ -79,6 +80,7 @@ class Directory:
         self.policy = policy
         self.users: dict[bytes, User] = {}
         self.records: dict[bytes, bytes] = {}
+        self.assumed_default = b""
         self.keeps_histories = False
         self.local_digests: tuple[bytes, ...] = ()
         self.watchers: list[Callable[[Mapping[bytes, User]], object]] = []
@@ -93,6 +95,12 @@ class Directory:
         digests = tuple(map(digest_of, passwords))
         if digests != self.local_digests:
             self.local_digests = digests
+            self._apply()
+
+    def assume_default(self, record: bytes) -> None:
+        """Set `assumed_default`."""
+        if record != self.assumed_default and DEFAULT not in self.records:
+            self.assumed_default = record
             self._apply()
 
     def refresh(self) -> None:
@@ -143,7 +151,7 @@ class Directory:
 
     def _apply(self) -> None:
         users = {DEFAULT: OPEN_DEFAULT}
-        for name, record in self.records.items():
+        for name, record in ({DEFAULT: self.assumed_default} | self.records).items():
             try:
                 user = decode_user(record)
             except ValueError as error:

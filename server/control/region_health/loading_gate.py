@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -20,6 +21,7 @@ class LoadingGate:
 
     def __init__(self, frontend: Frontend) -> None:
         self.closed = self.holds = False
+        self.on_open: list[Callable[[], None]] = []
         self._frontend = frontend
         self._holds_until = 0.0
         self._released = trio.lowlevel.ParkingLot()
@@ -33,6 +35,8 @@ class LoadingGate:
             return
         self.closed, self.holds = closed, holds
         self._frontend.set_loading(closed, holds)
+        for callback in () if closed else self.on_open:
+            callback()
         if not holds:
             self._released.unpark_all()
 

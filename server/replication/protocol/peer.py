@@ -299,6 +299,7 @@ class PeerTable:
         self.arranged = 0  # how often a ring has said who there is
         self.own_address = ""  # announced to peers
         self.own_scoped = False  # `Hello.scoped`
+        self.own_default_user = b""  # `Hello.default_user`
         self.connection_watchers: list[Callable[[], object]] = []  # called when a connection ends or a dial fails
         self._own_region = own_region
         self._peers = [Peer(peer.region, peer.node, peer.address) for peer in configured]

@@ -52,6 +52,7 @@ class Session:
         residency: bytes = b"",
         versions: tuple[Release | None, Version | None] = (None, None),
         runs: Mapping[int, int] | tuple[()] = ...,
+        default_user: bytes = b"",
     ) -> bytes: ...
     def heartbeat(
         self,

@@ -123,13 +123,14 @@ cdef class Session:
     def greeting(
         self, own, store, applied, software, ring, route=messages.Route.DIRECT, system_ms=0,
         placement=(b"", False, 0), address="", scoped=False, residency=b"", versions=(None, None), runs=(),
+        default_user=b"",
     ):
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = messages.Hello(
             messages.PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
             dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms,
             placement=placement[0], provisional=placement[1], address=address, ordered_pins=placement[2],
-            scoped=scoped, runs=dict(runs),
+            scoped=scoped, runs=dict(runs), default_user=default_user,
             residency=residency, release=versions[0], version=versions[1], transfers=store.unfinished_transfers(),
         )
         return self.encode(hello)

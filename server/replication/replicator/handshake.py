@@ -179,7 +179,7 @@ class Handshake:
             self.identity, store, applied, self.software, ring, link.route, self.driver.unconfirmed_ms(),
             self.placement.greeting(), self.peers.own_address, self.peers.own_scoped,
             residency=self.membership.residency.greeting(), versions=(RELEASE, self.version.current),
-            runs=self.own_log.unstable_runs(),
+            runs=self.own_log.unstable_runs(), default_user=self.peers.own_default_user,
         )  # fmt: skip
         self.path.send(link, [frame])
         return applied

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.services.admin.acl_commands import AclCommands
+from everwrite.server.services.admin.first_users import FirstUsers
 from everwrite.server.services.admin.info import RegionInfo
 
 __all__ = ["assemble_admin"]
 
 
-def assemble_admin(redis: RedisServer, routing: Routing, failover: Failover) -> None:
+def assemble_admin(core: Core, redis: RedisServer, routing: Routing, failover: Failover) -> None:
     """Register the ACL commands, and the sections `replication` and `nodes` of INFO."""
 
     async def run_at_leader(command: bytes) -> bytes:
         return await routing.remote.run_anywhere(command, Level.LOCAL_QUORUM, 2, redis.config.request_timeout_ms / 1000)
 
     redis.control.add(AclCommands(redis.access, run_at_leader).handlers())
+    FirstUsers(redis.access.directory, core.replicator, failover.loading)
     info = RegionInfo(redis, routing.ring, failover.health.places, lambda: routing.coordination.buckets)
     redis.control.info_fields["replication"].append(info.replication)
     redis.control.info_fields["nodes"].append(info.nodes)

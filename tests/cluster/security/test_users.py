@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.links import running_links
-from tests.cluster.processes import Node, Region
+from tests.cluster.processes import Node, Region, http_get
 from tests.support import eventually
 from tests.support.serving import Peer, request
 
@@ -83,3 +85,33 @@ def test_edits_on_both_sides_of_a_partition_merge(tmp_path: Path) -> None:
             eventually(lambda peer=peer: peer.ask("EXISTS", "us", "eu") == b":2\r\n")
             assert logins(node) == [False, False, True, True]
             assert peer.ask("ACL", "DRYRUN", "shop", "GET", "report:1") == OK
+
+
+@pytest.mark.slow
+def test_an_emptied_node_is_never_open_if_its_password_was_set_by_acl(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        us = Region(tmp_path, 1, name="us")
+        eu = Region(tmp_path, 1, name="eu", beside=[us])
+        [source], [emptied] = us.nodes, eu.nodes
+        for node in source, emptied:
+            stack.callback(node.end)
+            node.launch()
+        with Peer(source.wait_ready().redis_port) as peer:
+            assert peer.ask("SET", "large", os.urandom(1 << 20)) == OK  # the user follows it in the log
+            assert peer.ask("ACL", "SETUSER", "default", ">stored") == OK
+        us.stop()
+        emptied.end()
+        shutil.rmtree(emptied.folder / "data")
+
+        with Peer(emptied.start().redis_port) as peer:
+            for words in ("ACL", "SETUSER", "other", "on", "nopass"), ("CONFIG", "SET", "maxmemory", 1), ("MONITOR",):
+                assert peer.ask(*words).startswith(b"-NOPERM")
+            assert peer.ask("GET", "large").startswith(b"-LOADING")
+        assert http_get(emptied.http_port, "/v1/config")[0] == 403
+
+        source.launch("--link-bytes-per-second=5000")
+        eventually(lambda: http_get(emptied.http_port, "/v1/config")[0] == 401, seconds=60)
+        with Peer(emptied.redis_port) as peer:
+            assert peer.ask("GET", "large").startswith(b"-NOAUTH")
+            assert peer.ask("AUTH", "stored") == OK
+            assert peer.ask("GET", "large").startswith(b"-LOADING")

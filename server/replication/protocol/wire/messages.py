@@ -163,6 +163,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     version: Version | None = None
     transfers: dict[Unsigned, Unsigned] = {}
     runs: Vector = {}  # the beginning of each origin that is not yet stable; see identity/origin_clashes.py
+    default_user: bytes = b""  # the record of the user `default`, if it has one
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):
