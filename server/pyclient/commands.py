@@ -16,7 +16,19 @@ from everwrite.errors import ConfigError, Outcome, TooLargeError
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import Duration, parse_duration, to_seconds
 
-__all__ = ["Arg", "Command", "Options", "Quota", "Safety", "Sibling", "Siblings", "level_of", "safety_of"]
+__all__ = [
+    "WITH_ID",
+    "Arg",
+    "Command",
+    "Options",
+    "Quota",
+    "Safety",
+    "Sibling",
+    "Siblings",
+    "level_of",
+    "possible_keys",
+    "safety_of",
+]
 
 T = TypeVar("T")
 Arg = bytes | str | int | float
@@ -44,9 +56,12 @@ class Safety(enum.IntEnum):
     """What happens when a command is sent twice; of several commands, the greatest counts."""
 
     READ = 0  # nothing
-    REPEATABLE = 1  # it has the effect of one, as long as nobody else writes in between
-    ONCE = 2  # it would be applied twice: it is sent again only with a request id
+    REPEATABLE = 1  # it could overwrite a later write: it is sent again with a request id, within its region
+    ONCE = 2  # it would be applied twice: it is sent again with a request id, to the same node
     SINGLE = 3  # unknown: it is never sent again
+
+
+WITH_ID: Final = Safety.REPEATABLE, Safety.ONCE
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +85,8 @@ _TABLE: Final = {
         bf.exists bf.mexists bf.card bf.info
     """,
     Safety.REPEATABLE: """
-        set mset del sadd srem hset hmset hdel expire pexpire expireat pexpireat persist
-        zadd zrem pfadd pfmerge ew.setflag ew.setmax ew.setmin ew.setmulti
+        set del sadd srem hset hmset hdel expire pexpire expireat pexpireat persist
+        zadd zrem pfadd ew.setflag ew.setmax ew.setmin ew.setmulti
     """,
     Safety.ONCE: """
         getdel delifeq incr decr incrby decrby hincrby
@@ -114,7 +129,22 @@ def safety_of(args: tuple[Arg, ...]) -> Safety:
     name = word(args[0]).decode("utf-8", "replace").lower()
     if name in _CONDITIONAL and any(word(arg).upper() in _CONDITIONS for arg in args[_CONDITIONAL[name] :]):
         return Safety.ONCE
+    if name == "del" and len(args) > 2:
+        return Safety.SINGLE  # a request id covers one key
     return _SAFETY.get(name, Safety.SINGLE)
+
+
+def possible_keys(args: tuple[Arg, ...]) -> tuple[Arg, ...]:
+    """The arguments of a command that may be keys or key patterns."""
+    name = word(args[0]).decode("utf-8", "replace").lower()
+    if name in ("ew.fresh", "ew.once") and len(args) > 2:
+        return possible_keys(args[2:])
+    if name in ("ping", "echo", "info", "time", "command", "config"):
+        return ()
+    if name == "mset":
+        return args[1::2]
+    has_one_key = name in _SAFETY and name not in ("mget", "del", "exists", "memory", "pfcount", "json.mget")
+    return (args[1:2] if has_one_key else args[1:]) or (b"",)
 
 
 def level_of(text: str | None) -> str | None:
@@ -142,7 +172,7 @@ def make_command(args: tuple[Arg, ...], read: Callable[[Any], T], options: Optio
         if safety is not Safety.READ:
             raise ValueError(f"max_staleness={limit!r} is for reads: {word(args[0]).decode()} isn't one")
         args = ("EW.FRESH", _milliseconds(limit, "max_staleness"), *args)
-    _check_size((*_ID_WORDS, *args) if safety is Safety.ONCE else args)
+    _check_size((*_ID_WORDS, *args) if safety in WITH_ID else args)
     return Command(args, read, safety, options)
 
 

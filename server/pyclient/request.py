@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from everwrite.client.addresses import Address
-from everwrite.client.commands import Arg, Command, Safety, word
+from everwrite.client.commands import WITH_ID, Arg, Command, Safety, possible_keys, word
 from everwrite.client.news import Leader, News, read_news
 from everwrite.client.replies import ErrorReply, Remedy, error_of
 from everwrite.client.router import Router
@@ -57,6 +57,8 @@ FAR: Final = ("GLOBAL_QUORUM", "ALL", "SERIAL")
 NEWS: Final[tuple[Arg, ...]] = ("INFO", "nodes")
 # A user without the right to INFO asks again this rarely: the node logs each denial.
 NEWS_DENIED_SECONDS: Final = 3600.0
+# While it uses another region, a client asks this often which keys are regional.
+REGIONAL_SECONDS: Final = 5.0
 # What nodes refuse that have too much to do, or have asked other regions for in vain, may be sent to others as often as
 # this part of the requests, and a few times besides: more would be a load of its own (the retry budget of Finagle).
 BUDGET_PART: Final = 0.2
@@ -182,6 +184,7 @@ class _Progress:
         self.leader: Leader | None = None  # of the last attempt, if that bypasses the usual node
         self.pinned = False  # whether the caller has named the node
         self.only: Address | None = None  # the node that knows whether the ids were applied
+        self.region: str | None = None  # the only one that may be asked
         self.failures: dict[Address, str] = {}
         self.refusal: EverwriteError | None = None  # what a node that couldn't serve has said
         self.given_up = False  # nobody else could: that is the answer
@@ -229,6 +232,8 @@ class Requests:
         self._entropy = entropy
         self.retries = 0
         self._news_denied_until = -math.inf
+        self._regional: tuple[bytes, ...] = ()  # prefixes
+        self._regional_until = -math.inf
         self._budget = BUDGET_MAX
         self._written: set[Address] = set()  # the leaders that have taken writes, which WAIT must cover
 
@@ -304,12 +309,16 @@ class Requests:
             if only is not None:
                 wait = self.router.retry_in(only, now) if only in progress.tried else 0.0
                 address: Address | None = only if wait <= 0 else None
-            elif not progress.tried and (leader := self.router.leader(now, progress.left, progress.level)):
+            elif (
+                not progress.tried
+                and progress.region is None
+                and (leader := self.router.leader(now, progress.left, progress.level))
+            ):
                 progress.leader = leader
                 return leader.address
             else:
-                address = self.router.choose(now, tried=progress.tried)
-                wait = self.router.wait(now) if address is None else 0.0
+                address = self.router.choose(now, tried=progress.tried, region=progress.region)
+                wait = self.router.wait(now, progress.region) if address is None else 0.0
             if address is not None:
                 return address
             if now + wait >= progress.until:
@@ -330,6 +339,12 @@ class Requests:
             yield from self._identify(wire, progress, progress.leader, until)
         try:
             yield from self._prepare(wire, progress, until)
+            if self.router.region_of(address) != self.router.home and (
+                yield from self._is_regional(wire, progress, until)
+            ):
+                progress.region = self.router.home
+                yield Release()
+                return
         except EverwriteError as error:
             yield Discard()
             error.outcome, error.address = progress.outcome(), str(address)
@@ -357,6 +372,18 @@ class Requests:
             self.router.succeeded(address, self._now(), only=progress.pinned or progress.only is not None)
         # A reply that nobody asked for must not become the answer to the next request.
         yield Release() if wire.settled else Discard()
+
+    def _is_regional(self, wire: Wire, progress: _Progress, until: float) -> Generator[Effect, Any, bool]:
+        """Whether a request that is free to go home may name a regional key, of which each region has its own."""
+        keys = [key for command in progress.left for key in possible_keys(command.args)]
+        if not keys or progress.pinned or progress.region is not None:
+            return False
+        if self._now() >= self._regional_until:
+            replies: list[Any] = []
+            yield Talk(packed(("EW.REGIONAL",)), replies, 1, until)
+            self._regional = tuple(replies[0]) if isinstance(replies[0], list) else ()  # release 0.6 cannot tell
+            self._regional_until = self._now() + REGIONAL_SECONDS
+        return any(word(key).startswith(self._regional) for key in keys)
 
     def _connect_limit(self, progress: _Progress) -> float:
         """Seconds for one attempt to connect."""
@@ -422,10 +449,10 @@ class Requests:
             wire.accept_token(replies, token)
 
     def _converse(self, wire: Wire, progress: _Progress, until: float) -> Generator[Effect, Any, None]:
-        if progress.only is None:
+        if not progress.unknown:
             # Whatever was sent before was not applied.
             progress.ids = [
-                wire.next_id(self._entropy) if command.safety is Safety.ONCE and self._with_ids(progress) else b""
+                wire.next_id(self._entropy) if command.safety in WITH_ID and self._with_ids(progress) else b""
                 for command in progress.commands
             ]
         while progress.left:
@@ -475,7 +502,14 @@ class Requests:
 
     def _safety(self, progress: _Progress) -> Safety:
         """What counts for sending again: without an id, what would need one may not be."""
-        return Safety.SINGLE if progress.safety is Safety.ONCE and not self._with_ids(progress) else progress.safety
+        return Safety.SINGLE if progress.safety in WITH_ID and not self._with_ids(progress) else progress.safety
+
+    def _confine(self, progress: _Progress, address: Address) -> None:
+        """Let only the nodes that know its ids get a write again that `address` may have applied."""
+        progress.unknown, progress.region = True, self.router.region_of(address)
+        progress.until = min(progress.until, self._now() + IDS_SECONDS_MAX)
+        if progress.safety is Safety.ONCE or progress.level == "ONE":
+            progress.only = address
 
     def _with_ids(self, progress: _Progress) -> bool:
         """Whether commands are told apart by ids; what is SERIAL is carried out in whatever region, which has none."""
@@ -490,13 +524,14 @@ class Requests:
         error, remedy = error_of(str(progress.replies[0]))
         command = progress.commands[0]
         maybe = error.outcome is Outcome.UNKNOWN and command.safety > Safety.READ
-        if remedy is Remedy.NONE or (maybe and command.safety > Safety.REPEATABLE):
+        if remedy is Remedy.NONE or (maybe and (command.safety > Safety.REPEATABLE or not progress.ids[0])):
             return Remedy.NONE
         if remedy is Remedy.SPARINGLY and not self._spends():
             self.router.failed(address, self._now(), progress.began)
             progress.given_up = True
             return Remedy.NONE
-        progress.unknown |= maybe
+        if maybe:
+            self._confine(progress, address)
         progress.tried.add(address)
         progress.failures[address] = str(error)
         progress.refusal = error
@@ -508,13 +543,13 @@ class Requests:
                 progress.doubted[address] = progress.began
             else:
                 self.router.succeeded(address, self._now(), only=True)
-            over = not self.router.has_others(self._now(), progress.tried)
+            over = not self.router.has_others(self._now(), progress.tried, progress.region)
             if remedy is Remedy.ONCE_MORE:
                 over = over or progress.regions_late or not self._spends()
                 progress.regions_late = True
         else:
             self.router.failed(address, self._now(), progress.began)
-            over = self.router.wait(self._now()) > 0
+            over = self.router.wait(self._now(), progress.region) > 0
         if progress.only is None and over:
             # Nobody else can be asked at once, and whoever asks wants to know.
             progress.given_up = True
@@ -533,7 +568,7 @@ class Requests:
         progress.tried.add(address)
         self.router.failed(address, self._now(), progress.began)
         free = progress.only is None and not progress.pinned and self._now() < progress.until
-        if not free or not self.router.has_others(self._now(), progress.tried) or not self._spends():
+        if not free or not self.router.has_others(self._now(), progress.tried, progress.region) or not self._spends():
             progress.given_up = True
             return Remedy.NONE
         progress.failures[address] = str(progress.replies[kept])
@@ -564,14 +599,10 @@ class Requests:
             # A retry that runs out of time must not hide the cause, such as an untrusted certificate.
             reason = earlier if reason in earlier else f"{earlier}, then {reason}"
         progress.failures[address] = reason
-        if isinstance(failure, Lost) and failure.sent:
-            progress.unknown |= progress.safety > Safety.READ
+        if isinstance(failure, Lost) and failure.sent and progress.safety > Safety.READ:
+            self._confine(progress, address)
             if self._safety(progress) is Safety.SINGLE:
                 raise self._lost(progress, address)
-            if progress.safety is Safety.ONCE and progress.only is None:
-                # No other node is sure to know of it; and this one doesn't for ever.
-                progress.only = address
-                progress.until = min(progress.until, self._now() + IDS_SECONDS_MAX)
         self.retries += 1
 
     def _lost(self, progress: _Progress, address: Address) -> EverwriteError:

@@ -135,12 +135,12 @@ class Router:
         leader = self.leaders.choose(now, commands, level)
         return None if leader is None or leader.address == self._usual() else leader
 
-    def choose(self, now: float, *, tried: Collection[Address] = ()) -> Address | None:
-        """The node to ask now; None when all have failed and none may be tried again yet.
+    def choose(self, now: float, *, tried: Collection[Address] = (), region: str | None = None) -> Address | None:
+        """The node to ask now, of any or one `region`; None when all have failed and none may be tried again yet.
 
         What a request has `tried` comes after everything else, however long ago that was.
         """
-        usable = [node for node in self._order if not node.failures or node.retry_at <= now]
+        usable = [node for node in self._of(region) if not node.failures or node.retry_at <= now]
         if not usable:
             return None
         usable.sort(key=lambda node: bool(node.failures) and node.spared_until > now)  # stable
@@ -154,13 +154,18 @@ class Router:
             node.spared_until = now + BACKOFF.longest
         return node.address
 
-    def wait(self, now: float) -> float:
+    def wait(self, now: float, region: str | None = None) -> float:
         """Seconds until `choose` has an answer."""
-        return min(max(0.0, node.retry_at - now) if node.failures else 0.0 for node in self._order)
+        waits = (max(0.0, node.retry_at - now) if node.failures else 0.0 for node in self._of(region))
+        return min(waits, default=math.inf)
 
-    def has_others(self, now: float, tried: Collection[Address]) -> bool:
+    def has_others(self, now: float, tried: Collection[Address], region: str | None = None) -> bool:
         """Whether a node that a request hasn't `tried` can be asked now."""
-        return any(node.address not in tried for node in self._order if not node.failures or node.retry_at <= now)
+        return any(node.address not in tried for node in self._of(region) if not node.failures or node.retry_at <= now)
+
+    def region_of(self, address: Address) -> str:
+        """The region of a node. One that is no longer listed was chosen in the region in use."""
+        return self._nodes[address].region if address in self._nodes else self._current
 
     def retry_in(self, address: Address, now: float) -> float:
         """Seconds until a request that can go nowhere else may try this node again."""
@@ -334,6 +339,9 @@ class Router:
         self._order = sorted(nodes, key=lambda node: (places[node.region], not node.given))
 
     # -- within -----------------------------------------------------------------------------------
+
+    def _of(self, region: str | None) -> list[_Node]:
+        return self._order if region is None else [node for node in self._order if node.region == region]
 
     def _usual(self) -> Address | None:
         return next((node.address for node in self._order if not node.failures), None)

@@ -147,7 +147,7 @@ class Node:
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         conflicts.follow_policies()
         self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node)
-        assemble_admin(core, redis, routing, failover)  # before discovery, which overrides the role in INFO
+        assemble_admin(core, redis, routing, regions, failover)  # before discovery, which overrides the role in INFO
         self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
         self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
         self.search = assemble_search(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.client.addresses import Address, parse_address, parse_target
-from everwrite.client.commands import Command, Safety, level_of, safety_of
+from everwrite.client.commands import Command, Safety, execute, level_of, safety_of
 from everwrite.client.replies import ErrorReply, error_of
 from everwrite.client.request import (
     Answer,
@@ -96,6 +97,7 @@ class World:
             self.router, Identity("test", None, None), lambda: self.now, connect_seconds=1.0, request_ids=ids
         )
         self.idle: list[Wire] = []
+        self.regional: list[bytes] = []
 
     def behaviour(self, address: Address) -> str:
         """What the node does this time; when its script is over, it serves."""
@@ -150,11 +152,15 @@ class World:
 
     def _talk(self, effect: Talk, wire: Wire, does: str) -> None:
         self.now += 0.001
+        if b"EW.REGIONAL" in effect.data:
+            effect.replies.append(self.regional)
+            return
         found = REQUEST_ID.search(effect.data)
         if does in APPLIES and not (found and (wire.address, found[1]) in self.known):
             self.applied += 1
             if found:
-                self.known.add((wire.address, found[1]))
+                region = HOME if wire.address in HOME else AWAY
+                self.known.update((each, found[1]) for each in (region if b"SET" in effect.data else [wire.address]))
         if does in (BREAKS_BEFORE, BREAKS_AFTER):
             raise Lost("the connection was closed", sent=True)
         if does in (HANGS_BEFORE, HANGS_AFTER):
@@ -198,7 +204,7 @@ def test_outcomes_are_true_whatever_the_nodes_do(scripts: dict[Address, list[str
     else:
         assert result == b"OK"
         assert world.applied >= 1
-    if safety >= Safety.ONCE:
+    if safety > Safety.READ:
         assert world.applied <= 1
 
 
@@ -323,8 +329,48 @@ def test_ids_are_of_one_connection_and_grow() -> None:
     assert ids[0] < ids[1]
 
 
+def test_a_put_is_sent_again_with_its_id_within_its_region() -> None:
+    world = World({address: [BREAKS_AFTER] for address in HOME})
+    assert outcome_of(world, Safety.REPEATABLE) == b"OK"
+    assert (world.applied, set(world.asked)) == (1, set(HOME))
+
+
+@pytest.mark.parametrize("args", [("MSET", "a", 1, "b", 2), ("DEL", "a", "b"), ("PFMERGE", "a", "b"), ("SET", "a", 1)])
+def test_a_write_without_an_id_is_not_sent_again(args: tuple[Any, ...]) -> None:
+    world = World({address: [BREAKS_AFTER] for address in HOME}, ids=args[0] != "SET")
+    with pytest.raises(ConnectionLostError):
+        world.ask(execute(*args))
+    assert world.applied == 1
+
+
+@pytest.mark.parametrize(
+    ("regional", "args", "leaves"),
+    [
+        (b"q:", ("GET", "q:1"), False),
+        (b"q:", ("EW.FRESH", 5, "GET", "q:1"), False),
+        (b"q:", ("MGET", "a", "q:1"), False),
+        (b"q:", ("MSET", "a", 1, "q:1", 2), False),
+        (b"q:", ("EVAL", "return 1", 1, "q:1"), False),
+        (b"q:", ("SCAN", 0, "MATCH", "q:*"), False),
+        (b"q:", ("SET", "a", "q:1"), True),
+        (b"q:", ("DBSIZE",), True),
+        (b"", ("DBSIZE",), False),
+        (b"", ("INCR", "a"), False),
+        (b"", ("PING",), True),
+    ],
+)
+def test_regional_keys_do_not_fail_over(regional: bytes, args: tuple[Any, ...], leaves: bool) -> None:
+    world = World({address: [REFUSES] * 1000 for address in HOME})
+    world.regional = [regional]
+    with nullcontext() if leaves else pytest.raises((UnreachableError, DeadlineError)):
+        world.ask(execute(*args))
+    assert world.applied == leaves
+    world.scripts[HOME[0]].clear()
+    assert world.ask(execute(*args), timeout=20).address in ([*AWAY, HOME[0]] if leaves else HOME)
+
+
 def test_a_refusal_after_a_lost_reply_is_unknown() -> None:
-    world = World({address: [BREAKS_AFTER, BREAKS_AFTER] for address in HOME} | {each: [UNAVAILABLE] for each in AWAY})
+    world = World({address: [BREAKS_AFTER, *[UNAVAILABLE] * 1000] for address in HOME})
     error = outcome_of(world, Safety.REPEATABLE)
     assert error.outcome is Outcome.UNKNOWN
 
@@ -346,6 +392,8 @@ class Steps:
     def opened(self, wire: Wire, reused: bool = False) -> None:
         assert isinstance(self.effect, Open)
         self.effect = self.generator.send((wire, reused))
+        if isinstance(self.effect, Talk) and b"EW.REGIONAL" in self.effect.data:
+            self.replied([])
 
     def replied(self, *replies: Any) -> None:
         assert isinstance(self.effect, Talk)

@@ -83,6 +83,8 @@ ROWS: tuple[Row, ...] = (
         syntax="[level|DEFAULT|GET [key]]"),
     Row("ew.cache", -1, "fast", "@connection", "0.1.0",
         "Get or set whether a cache may answer this connection: EW.CACHE [ON|OFF|BYPASS]", syntax="[ON|OFF|BYPASS]"),
+    Row("ew.regional", 1, "noscript loading stale fast", "@connection", "0.7.0",
+        "List the regional prefixes of the selected database; an empty one if all of it is regional"),
     Row("ew.deadline", -2, "fast", "@connection", "0.1.0",
         "Set the deadline in ms of the next command, or of each: EW.DEADLINE ms [EACH]", syntax="milliseconds [EACH]",
         run=Native("key_commands", "run_deadline")),

@@ -10,6 +10,7 @@ from anyio.from_thread import start_blocking_portal
 
 import everwrite
 from everwrite.errors import Behind, Outcome
+from tests.cluster import processes
 from tests.cluster.processes import HOST, REGIONS, Lab
 from tests.support import eventually
 
@@ -109,6 +110,26 @@ def test_what_has_never_left_a_dead_region_is_named_and_not_passed_over(lab: Lab
         eventually(lambda: seat(session) == b"15A", seconds=120, what="it comes when the region does")
 
 
+def test_regional_keys_wait_for_their_region(lab: Lab) -> None:
+    home, other = REGIONS[:2]
+    settings = "buckets.q:.scope=regional", "databases.1.scope=regional"
+    processes.everwrite("config", "set", *settings, f"--node={HOST}:{lab.port(other, 'http')}", cwd=lab.folder)
+    addresses = {region: [f"{HOST}:{lab.port(region)}"] for region in (home, other)}
+    eventually(lambda: lab.client(other).execute_command("EW.REGIONAL") == [b"q:"])
+    lab.control("kill", home)
+    with ExitStack() as stack:
+        stack.callback(lab.control, "start", home)
+        first, second = (
+            stack.enter_context(everwrite.Client(regions=addresses, home=home, database=number)) for number in (0, 1)
+        )
+        for client, key in (first, b"q:job"), (second, b"job"):
+            with pytest.raises(everwrite.EverwriteError) as caught:
+                client.put(key, b"misplaced", timeout=1)
+            assert caught.value.outcome is Outcome.NOT_APPLIED
+        first.put(b"global", b"fails over")
+        assert lab.client(other).mget("q:job", "global") == [None, b"fails over"]
+
+
 def seat(session: everwrite.Session) -> bytes | None:
     """What the session reads; None while nobody has it."""
     try:
@@ -136,7 +157,9 @@ def test_a_region_that_stood_still_writes_over_nothing_newer(kind: str, lab: Lab
         put(b"seat", b"14C")
         process.suspend()
         try:
-            put(b"seat", b"15A")  # the node that stands still has got it, too
+            with pytest.raises(everwrite.EverwriteError) as caught:
+                put(b"seat", b"15A")  # the node that stands still has got it
+            assert caught.value.outcome is Outcome.UNKNOWN
             put(b"seat", b"16B")
         finally:
             process.resume()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import anyio
@@ -38,7 +38,7 @@ def test_reads_and_puts_go_on_elsewhere_and_come_back(pair: tuple[Node, Node]) -
     regions = {"home": [address(home)], "away": [address(away)]}
     with everwrite.Client(regions=regions, home="home", timeout=TIMEOUT) as client:
         client.put(b"where", b"home")
-        home.process.kill()
+        home.end()
         for _ in range(50):
             client.put(b"where", b"away")
         assert client.get(b"where") == b"away"
@@ -57,9 +57,10 @@ def test_many_tasks_lose_a_node_and_none_is_left_waiting(pair: tuple[Node, Node]
 
     async def work(client: everwrite.AsyncClient, number: int) -> None:
         for step in range(100):
-            await client.put(b"key%d" % number, b"%d" % step)
+            # Only the dead node can tell whether it has applied a write that was in flight.
+            with suppress(everwrite.EverwriteError):
+                await client.put(b"key%d" % number, b"%d" % step, timeout=1 if step < 99 else TIMEOUT)
             try:
-                # Whether the dead node has applied it, only that node can tell.
                 await client.counter(b"count").increment(timeout=1)
             except everwrite.EverwriteError as error:
                 failed.append(error)
