@@ -44,6 +44,11 @@ def erase_and_search(run, rng, fault):
     until(is_complete, "the erasure is complete", blocked=progress.was_made)
     run.load.pause()
     left = files(erased)
+    if not cluster.old_nodes:
+        until(
+            lambda: erased.marker.decode() not in str(cluster.get(cluster.first_up(), "/v1/cluster/slow-log")),
+            "the slow logs lack the erased keys",
+        )
     cluster.must("restore", backup, prefix, f"--database={DATABASE}", at=FIRST_REGION)
     cluster.must("repair", "--thorough", at=FIRST_REGION)
     for path in sorted({*left, *files(erased)}):

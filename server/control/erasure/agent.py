@@ -116,6 +116,7 @@ class ErasureAgent:
 
     Attributes:
         listed: By id, the first stored keys that recent dry runs have found. The log would take them to all regions.
+        watchers: Called with an erasure's test of stored keys when this node learns of it, and when it is complete.
         is_suspect: The store is a copy, or has just found that it was rolled back, so it may have erased keys.
     """
 
@@ -131,6 +132,7 @@ class ErasureAgent:
         self._store, self._shredding, self._run_commands, self._flush = shredding.store, shredding, run_commands, flush
         self._collection = replicator.expiry.collection
         self.listed: dict[str, list[bytes]] = {}
+        self.watchers: list[Callable[[Callable[[bytes], bool]], object]] = [self._unlist]
         self._jobs: dict[str, _Job] = {}
         self._known: set[str] = set()
         self._posted: object = []
@@ -189,6 +191,11 @@ class ErasureAgent:
         if not erasure.marks(Stage.COMPLETE):
             self._jobs[order.id] = _Job(order, erasure, order.matcher(), erasure.own_stage(), trio.current_time())
         self._known.add(order.id)
+        for watcher in () if order.dry_run else self.watchers:
+            watcher(order.matcher())
+
+    def _unlist(self, matches: Callable[[bytes], bool]) -> None:
+        self.listed = {name: [*filterfalse(matches, keys)] for name, keys in self.listed.items()}
 
     def _repeat_if_behind(self, order: Order) -> None:
         """Order an erasure again if it has gone on without this directory, which is then an earlier copy."""
@@ -232,7 +239,8 @@ class ErasureAgent:
         if is_counted or job.erasure.marks(Stage.COMPLETE):
             del self._jobs[job.order.id]
             if not job.order.dry_run:
-                self.listed = {name: [*filterfalse(job.matches, keys)] for name, keys in self.listed.items()}
+                for watcher in self.watchers:
+                    watcher(job.matches)
                 audit.info("erasure %s is complete [event=erasure_complete]", job.order.id)
         elif not self._membership.stores:
             pass

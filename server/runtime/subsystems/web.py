@@ -162,6 +162,7 @@ class Web:
         self.margins: MarginMonitor = MarginMonitor(self, core.clock, redis.tls, redis.control.pause)
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
+        regions.erasures.agent.watchers.append(self.workload.forget)
         self.multi_key_traffic = MultiKeyTraffic(
             self.inspector, self.frontend.key_spread.report, lambda: store.placement
         )

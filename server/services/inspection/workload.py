@@ -35,7 +35,7 @@ class Workload:
     def __init__(
         self, inspector: Inspector, monitor: Monitor, big_keys: BigKeys, slow_log: Callable[[], Iterable[list[Any]]]
     ) -> None:
-        self._inspector = inspector
+        self._inspector, self._big_keys, self._slow_log = inspector, big_keys, slow_log
         inspector.topics |= {
             "slow_log": lambda: [entry[:-1] for entry in islice(slow_log(), ITEMS_MAX)],
             # Topics of their own, because peers read the others with a fixed length.
@@ -53,6 +53,14 @@ class Workload:
             "hot_key_clients": lambda clients, hides: {key: each for key, each in clients.items() if not hides(key)},
         }
         inspector.redactions["big_keys"] = inspector.redactions["scan_big_keys"] = _redact_scan
+
+    def forget(self, matches: Callable[[bytes], bool]) -> None:
+        """Remove erased keys from this node's diagnostics."""
+        scan = self._big_keys.scan
+        scan.largest = [each for each in scan.largest if not matches(each[1])]
+        # An entry may have a cut key, or a script's undeclared one, so no argument can stay.
+        for entry in self._slow_log():
+            entry[3][1:] = [b"(erased)"] * (len(entry[3]) > 1)
 
     async def slow_log(self) -> dict[str, Any]:
         """The newest slow commands of the cluster."""

@@ -179,3 +179,23 @@ def test_users_are_managed_through_the_redis_address(operator):
     assert "shop" in operator.must("user list --node redis://REDIS")
     with redis.Redis(port=operator.server.node.ports["redis"], username="shop", password="any") as shop:
         assert shop.get("shop:1") is None
+
+
+@pytest.mark.slow
+def test_an_erasure_reaches_the_slow_log_and_the_big_keys(operator, monkeypatch):
+    def big_keys():
+        return operator.server.http("GET", "/v1/cluster/big-keys")[1]
+
+    monkeypatch.setattr(agent, "READERS_SECONDS", 0)
+    operator.redis.config_set("slowlog-log-slower-than", 0)
+    operator.redis.set("patient:1", "diagnosis")
+    operator.redis.eval("return redis.call('SET', 'patient:2', ARGV[1])", 0, "diagnosis")
+    operator.redis.set("other", "stays")
+    operator.redis.config_set("slowlog-log-slower-than", 10_000)
+    operator.server.http("POST", "/v1/cluster/big-keys")
+    eventually(lambda: b"patient:1" in big_keys())
+    assert "diagnosis" in str(operator.redis.slowlog_get(128))
+    operator.must("erase --prefix patient:")
+    assert {b"SET (erased)", b"EVAL (erased)"} <= {each["command"] for each in operator.redis.slowlog_get(128)}
+    assert "diagnosis" not in str(operator.redis.slowlog_get(128))
+    assert (b"patient" in big_keys(), b"other" in big_keys()) == (False, True)
