@@ -63,7 +63,8 @@ class InitialSync:
 
     `joins` and `founds`: the settings `join` and `found_cluster`. `awaits_cluster()`: the node started empty with
     `join_cluster`, and lacks the cluster's settings. `has_copied_region(now)`: see `Rejoin.has_copied`.
-    `has_erased_keys()`: a restored store has yet to apply the cluster's erasures. Raises what `storage` raises.
+    `has_erased_keys()`: a restored store has yet to apply the cluster's erasures. A store that was
+    `rolled_back` bootstraps like a restored one. Raises what `storage` raises.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class InitialSync:
         *,
         joins: bool,
         founds: bool,
+        rolled_back: bool = False,
         awaits_cluster: Callable[[], bool] = lambda: False,
         has_copied_region: Callable[[float], bool] = lambda _now: True,
         has_erased_keys: Callable[[], bool] = lambda: False,
@@ -94,6 +96,8 @@ class InitialSync:
         if has_run(store):
             saved = storage.load()
             self._progress = _Progress(done=True) if saved is None else msgspec.msgpack.decode(saved, type=_Progress)
+            if rolled_back:
+                self._save(_Progress(added=self._progress.added, served=self._progress.done or self._progress.served))
         else:
             self._progress = _Progress(added=awaits_cluster())
             storage.save(msgspec.msgpack.encode(self._progress))

@@ -523,6 +523,10 @@ class Replicator:
     def _lacks_votes(self) -> bool:
         return self._own_log.follows_rollback and not self.has_recovered()
 
+    def is_rolled_back(self) -> bool:
+        """See `OwnLog.is_rolled_back`."""
+        return self._own_log.is_rolled_back()
+
     def closed_origin(self) -> int | None:
         """The origin since which all runs have stopped cleanly; None until each peer has answered or failed to."""
         has_asked = all(peer.held_of_ours is not None or peer.errors for peer in self.peers)

@@ -80,6 +80,7 @@ class Failover:
             replicator.filling,
             joins=config.join,
             founds=config.found_cluster,
+            rolled_back=replicator.is_rolled_back(),
             awaits_cluster=lambda: regions.first_settings.joins,
             has_copied_region=self._rejoin.has_copied,
             has_erased_keys=regions.erasures.agent.may_have_erased_keys,

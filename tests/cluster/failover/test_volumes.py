@@ -1,5 +1,6 @@
 """Real nodes whose volumes are moved, cloned and rolled back."""
 
+import shutil
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
@@ -87,6 +88,42 @@ def test_a_region_that_is_rolled_back_keeps_its_earlier_and_later_writes(tmp_pat
         eventually(lambda: call(far, "DECRBY", "stock", 3) == 0, seconds=SECONDS)
         configure(first, "features.alerts=off")
         assert all("[event=rolled_back]" in node.background.output() for node in eu.nodes[:1])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("size", "copy"), [(1, "stopped"), (3, "stopped"), (1, "crashed"), (1, "backup")])
+def test_an_earlier_copy_of_a_node_serves_no_erased_key(tmp_path, size, copy):
+    with two_regions(tmp_path, size) as (links, eu, far):
+        node = eu.nodes[0]
+        eventually(lambda: call(node, "SET", "patient", "diagnosis"), seconds=SECONDS)
+        if copy != "crashed":
+            stop(node)
+        node.end()
+        snapshot = data_directories.take_snapshot(node.folder / "data", node.folder / "snapshot")
+        if copy == "backup":
+            everwrite("backup", "data", "backup", cwd=node.folder)
+        node.start().wait_ready()
+        tool(far, "erase", "patient")
+        node.end()
+        if copy == "backup":
+            shutil.rmtree(node.folder / "data")
+            everwrite("restore", "backup", "data", cwd=node.folder)
+            links.cut(node.name, far.name)
+            assert call(node.start(), "GET", "patient") is None
+            links.heal()
+        else:
+            data_directories.roll_back(node.folder / "data", snapshot)
+            node.launch()
+
+        def is_gone():
+            with suppress(redis.RedisError), node.client(single_connection_client=True) as client:
+                client.execute_command("EW.CONSISTENCY", "ONE")
+                assert client.get("patient") is None
+                return True
+            return False
+
+        eventually(is_gone, seconds=SECONDS)
+        eventually(lambda: call(node, "SET", "later", "write"), seconds=SECONDS)
 
 
 @pytest.mark.soak

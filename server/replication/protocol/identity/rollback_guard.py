@@ -183,6 +183,10 @@ class OwnLog:
         """Whether the previous run has found a rollback."""
         return 0 < self.store.predecessor.origin <= self._rolled_back_origin
 
+    def is_rolled_back(self) -> bool:
+        """Whether the previous run has found a rollback, or a peer has shown one during the open."""
+        return self.follows_rollback or bool(self.store.predecessor.origin and self._unknown_origins({}))
+
     def check(self, peer: tuple[str, str], told: Hello | Positions) -> None:
         """Raise `PeerError`, and end the node, if the peer has updates of this store that its directory never had."""
         store = self.store
@@ -230,9 +234,9 @@ class OwnLog:
         is_missing = origin not in self._known_origins and (was_skipped or has_kept_log(self.store, origin))
         return is_missing or timestamp > self._ends.get(origin, timestamp)
 
-    def _check_earlier_runs(self, applied: Mapping[int, int]) -> None:
+    def _unknown_origins(self, applied: Mapping[int, int]) -> list[int]:
         store, last = self.store, self.store.predecessor
-        unknown = [
+        return [
             origin
             # A peer that has shown the rollback during the open may be gone by now.
             for origin, timestamp in (*applied.items(), *last.held)
@@ -241,8 +245,10 @@ class OwnLog:
             and origin > self._rolled_back_origin
             and ((origin, timestamp) > (last.origin, last.timestamp_max) or self._is_forgotten(origin, timestamp))
         ]
-        if unknown and last.origin:
-            self._note_rollback(max(store.origin, *unknown))
+
+    def _check_earlier_runs(self, applied: Mapping[int, int]) -> None:
+        if self.store.predecessor.origin and (unknown := self._unknown_origins(applied)):
+            self._note_rollback(max(self.store.origin, *unknown))
             self._restart(
                 "the data directory was rolled back or copied: peers have later writes of its store, with the origin "
                 f"{max(unknown):016x}",

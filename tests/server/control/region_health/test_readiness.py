@@ -92,7 +92,7 @@ class NewNode:
         self.file, self.joins, self.awaits_cluster = RingFile(directory, "bootstrap"), joins, awaits_cluster
         self.restart()
 
-    def restart(self) -> None:
+    def restart(self, *, rolled_back=False) -> None:
         self.peer = Peer("us", "us-0", "host:1")
         self.peer.dialling = 1
         self.membership.peers = [self.peer]
@@ -105,6 +105,7 @@ class NewNode:
             self,
             joins=self.joins,
             founds=self.founds,
+            rolled_back=rolled_back,
             awaits_cluster=lambda: self.awaits_cluster,
             has_copied_region=lambda _now: self.copied_region,
         )
@@ -197,6 +198,18 @@ def test_an_emptied_node_without_a_remote_link_waits_for_a_bootstrapped_neighbou
     assert node.sync.reasons(0.0) == UNREACHED
     node.health.heard(0.5, report("eu", "b"))
     assert node.sync.reasons(0.5) == []
+
+
+def test_a_rolled_back_store_catches_up_before_it_serves_also_across_restarts(tmp_path):
+    node = NewNode(tmp_path)
+    node.peer.told(US, {})
+    assert node.sync.reasons(0.0) == []
+    for rolled_back in True, False:
+        node.restart(rolled_back=rolled_back)
+        node.peer.told(US, {US: 100})
+        assert node.sync.lacks_data(0.0)
+    node.store.applied = {US: 100}
+    assert not node.sync.lacks_data(0.0)
 
 
 def test_an_added_region_does_not_bootstrap_from_another_empty_one(tmp_path):
