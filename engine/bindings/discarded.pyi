@@ -19,6 +19,7 @@ class Discarded(NamedTuple):
     value: bytes | None
     loser_value: bytes | None
     content: tuple[tuple[bytes, bytes], ...] | None = None
+    expiry_ms: int | None = None
 
 def notes_bytes(store: Store) -> int: ...
 def take_notes(store: Store) -> tuple[list[Discarded], int]: ...

@@ -28,6 +28,7 @@ class Discarded(NamedTuple):
     `at_ms`: when this store joined them, in Unix time. `content`: what the key held of another kind than strings, for
     `Database.reinstate`; None for a string, and for more than 1 MiB. For a path of a JSON document, the values are JSON
     texts, with a winning container abbreviated, and `content` is the loser's location and text.
+    `expiry_ms`: when the loser would have expired, in Unix time.
     """
 
     key: bytes
@@ -39,6 +40,7 @@ class Discarded(NamedTuple):
     value: bytes | None
     loser_value: bytes | None
     content: tuple[tuple[bytes, bytes], ...] | None = None
+    expiry_ms: int | None = None
 
 
 def notes_bytes(Store store not None):
@@ -74,7 +76,7 @@ cdef list _decoded(bytes data):
         rule, kind, at_ms = get_u8(&r), get_u8(&r), get_u64(&r)
         winner = get_u64(&r), get_u64(&r)
         loser = get_u64(&r), get_u64(&r)
-        deleted = get_u8(&r)
+        expiry_ms, deleted = get_u64(&r), get_u8(&r)
         values = []
         for _ in range(2):
             text = get_slice(&r)
@@ -86,7 +88,7 @@ cdef list _decoded(bytes data):
         found.append(
             Discarded(
                 key, OVERRIDE if rule == RULE_OVERRIDE else RULE_NAMES[rule], KIND_NAMES[kind], at_ms, winner, loser,
-                None if deleted & 1 else values[0], lost, content,
+                None if deleted & 1 else values[0], lost, content, None if deleted & 2 else expiry_ms or None,
             )
         )
     return found

@@ -1,29 +1,29 @@
 """Notes of conflicts: made by joins, without the GIL, and read by discarded.pyx.
 
 A note: the key (varint length, bytes), the rule and the kind that lost (1 byte each), Unix ms (8 bytes), the dots of
-the winner and of the loser (16 each), which of them deleted the key (1 byte: 1 the winner, 2 the loser; 4: the loser's
-value was too large), and their values (varint length and bytes each), the winner's first. The value of another kind
-than a string is its content: see `elements.kind_content`.
+the winner and of the loser (16 each), the loser's expiry time (8 bytes; 0: none), which of them deleted the key (1
+byte: 1 the winner, 2 the loser; 4: the loser's value was too large), and their values (varint length and bytes each),
+the winner's first. The value of another kind than a string is its content: see `elements.kind_content`.
 """
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint8_t
 from libc.string cimport memcpy
 
-from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, Change, Part, part_next
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, PART_EXPIRY, PART_REGISTER, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_LAST, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count, head_deadline, head_find, head_kind,
-    head_string_live, rows_sum, wide_t,
+    KIND_BITS, KIND_LAST, KIND_SET, KIND_STRING, SPACE_USER, Head, head_context, head_count,
+    head_deadline, head_find, head_kind, head_string_live, rows_sum, wide_t,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds
 from everwrite.keys.keyspace cimport Keyspace, Notes
 from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
-    slice_equal, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, load_u64, put_bytes, put_slice,
+    put_u8, put_u64, reader_left, reader_of, slice_equal, slice_of, store_u64,
 )
 from everwrite.util.status cimport Status
 
@@ -43,9 +43,43 @@ cdef int _note(
     failed |= put_u8(&notes.taken, <unsigned char>kind) | put_u64(&notes.taken, <unsigned long long>now_ms)
     failed |= put_u64(&notes.taken, winner.dot.origin) | put_u64(&notes.taken, winner.dot.timestamp)
     failed |= put_u64(&notes.taken, loser.dot.origin) | put_u64(&notes.taken, loser.dot.timestamp)
+    failed |= put_u64(&notes.taken, 0)      # see `note_expiry_times`
     failed |= put_u8(&notes.taken, <unsigned char>((winner.deleted != 0) + 2 * (loser.deleted != 0) + 4 * cut))
     failed |= put_slice(&notes.taken, winner.value) | put_slice(&notes.taken, loser.value)
     return Status.ERR_MEMORY if failed else Status.OK
+
+
+cdef int64_t _expiry_after(const Change* delta, int64_t held_ms) noexcept nogil:
+    """The expiry time that a delta would give the key if it won."""
+    cdef Reader r = reader_of(delta.parts)
+    cdef Part part
+    while part_next(&r, &part) == 1:
+        if part.tag == PART_EXPIRY:
+            return part.deadline
+        if part.tag == PART_REGISTER:
+            held_ms = 0
+    return held_ms
+
+
+cdef void note_expiry_times(Keyspace keys, size_t start, const Change* change, int64_t held_ms) noexcept nogil:
+    cdef Reader r = reader_of(slice_of(keys.notes.taken.data + start, keys.notes.taken.size - start))
+    cdef bint arrived, is_state = change.flags & CHANGE_FULL_STATE
+    cdef int64_t arrived_ms = head_deadline(&keys.theirs) if is_state else _expiry_after(change, held_ms)
+    cdef Dot loser
+    cdef int rule
+    while reader_left(&r):
+        get_slice(&r)
+        rule = get_u8(&r)
+        r.at += 1 + 8 + sizeof(Dot)     # the kind, the time and the winner
+        loser = Dot(load_u64(r.at), load_u64(r.at + 8))
+        arrived = loser.origin == change.dot.origin and rule != RULE_EXPIRY
+        if is_state and not (keys.theirs.has_lost and dot_compare(keys.theirs.lost, loser) == 0):
+            arrived = head_context(&keys.theirs, loser.origin) >= loser.timestamp
+        store_u64(<uint8_t*>r.at + sizeof(Dot), arrived_ms if arrived else held_ms)
+        r.at += sizeof(Dot) + 8
+        get_u8(&r)
+        get_slice(&r)
+        get_slice(&r)
 
 
 cdef int note_register(

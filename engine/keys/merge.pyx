@@ -30,7 +30,8 @@ from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes, ttl_setter
 from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.conflicts cimport (
-    RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
+    RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_expiry_times, note_kinds, note_register,
+    note_standing, written_in,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport (
@@ -187,6 +188,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef uint64_t hinted_before = hinted_elements(keys), created = 0
     cdef Row* row
     cdef Buffer ends_apart
+    cdef size_t noted = keys.notes.taken.size
     cdef int status
     buffer_init(&ends_apart)
     if keys.head.pack.kind and own_pack(keys) < 0:
@@ -232,6 +234,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         status = note_kinds(&keys.notes, keys, keys.clock.now_ms(), change, known)
         if status < 0:
             return status
+    if keys.notes.taken.size > noted:
+        note_expiry_times(keys, noted, change, deadline_before)
     if keys.key.data[0] == SPACE_USER:
         keys.user_change_count += 1
         if keys.assumptions is not None and not change.flags & CHANGE_FULL_STATE:

@@ -71,7 +71,7 @@ class Conflict(msgspec.Struct, array_like=True, frozen=True):
     bucket: bytes = b""
     left_out: bool = False  # the loser's value, or content, was too large to be kept
     packed: bytes | None = None  # the loser's content, as msgpack: there may be much, and it is rarely looked at
-    # Of a void write: when the key and its fields expire, in Unix milliseconds.
+    # When the loser expires, and the fields of a void write, in Unix milliseconds.
     expiry_ms: int | None = None
     field_expiries_ms: tuple[tuple[bytes, int], ...] = ()
 
@@ -269,7 +269,7 @@ class Journal:
         for note in notes:
             bucket = self._bucket_of(note.key)
             packed = None if note.content is None else msgspec.msgpack.encode(note.content)
-            conflict = Conflict(*note[:-1], bucket, packed=packed)
+            conflict = Conflict(*note[:-2], bucket, packed=packed, expiry_ms=note.expiry_ms)
             if len(note.value or b"") > VALUE_BYTES_MAX:
                 conflict = msgspec.structs.replace(conflict, value=None)
             bytes_max = LOST_BYTES_MAX if note.rule in LOSSES else VALUE_BYTES_MAX

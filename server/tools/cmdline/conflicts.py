@@ -212,7 +212,7 @@ def restore(
 ) -> None:
     """Restore a losing value in all regions.
 
-    It is written again, as an ordinary write.
+    It is written again, as an ordinary write, with its own TTL or else that of the key.
 
     With --expelled and --into instead of an ID, writes what `conflicts list` shows with these options. The writes
     replicate when the node starts. Later writes win over older ones, and deletes are not undone. Use --incomplete only
@@ -238,10 +238,7 @@ def restore(
             raise ServerError(f"{address}: the key of {found['id']} belongs to another region: restore it there")
         if found["value_left_out"] and (replaces or found["type"] == "string" or _is_json_path(found)):
             raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
-        if 0 < found.get("expiry_ms", 0) <= time.time() * 1000:
-            echo_line(f"{_shown(found['key'])} is left as it is: the value of {found['id']} has expired")
-            continue
-        if database_of(key) or found.keys() & {"expiry_ms", "field_expiries_ms"}:
+        if database_of(key) or found.keys() & {"expiry_ms", "field_expiries_ms"} or _has_ttl(address, path):
             _restore_in_database(address, found, replaces=replaces)
             continue
         if found["type"] != "string":
@@ -255,6 +252,25 @@ def restore(
         echo_line(f"{_shown(found['key'])} is {'deleted' if value is None else _shown(value)}")
 
 
+def _has_ttl(address: str, path: str) -> bool:
+    try:
+        return call_node(address, "GET", f"{path}/ttl")["ttl_ms"] is not None
+    except ServerError as error:
+        if error.code != "not_found":
+            raise
+        return False
+
+
+def _restored_expiry(conflict: Any, current_ms: int) -> int:
+    """The key's expiry time after a restore, or 0. `current_ms` is the reply to PEXPIRETIME."""
+    own_ms: int = conflict.get("expiry_ms", 0)
+    if conflict["rule"] in VOID_RULES or current_ms == -2:
+        return own_ms
+    is_whole = conflict["type"] == "string" or conflict["rule"] in ("replace", "type")
+    # A loser that has no TTL may have got one by a later command, which the journal does not see.
+    return own_ms if is_whole and own_ms else max(current_ms, 0)
+
+
 def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None:
     """Restore a key through the node's Redis port, because HTTP serves only database 0, and no expiry times."""
     import msgspec
@@ -265,8 +281,11 @@ def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None
     if is_regional_id(database) and without_generation(database) != instance_id(number, node["region"]):
         raise ServerError(f"{address}: {conflict['id']} is in another region's instance of database {number}")
     redis = f"{address.removeprefix('https://').rpartition(':')[0]}:{node['ports']['redis']}"
-    expiry_ms = conflict.get("expiry_ms")
     with redis_client(redis, number, tls=bool(tls_prefix(address))) as client:
+        expiry_ms = _restored_expiry(conflict, client.execute("PEXPIRETIME", key))
+        if 0 < expiry_ms <= time.time() * 1000:
+            echo_line(f"{_shown_bytes(key)} is left as it is: the value of {conflict['id']} has expired")
+            return
         if conflict["type"] != "string":
             content = msgspec.msgpack.encode([[*map(_bytes, element)] for element in conflict.get("content") or []])
             if not client.execute("EW.REINSTATE", key, conflict["type"], content, *["REPLACE"] * replaces):

@@ -104,6 +104,8 @@ async function restore() {
   if (!confirm(`Replace the current value of "${label(key).slice(0, 200)}" in all regions?`)) return;
   const [path, value] = [`v1/keys/${toUrl(key)}`, conflict.loser.value];
   try {
+    const current = await request(`${path}/ttl`).catch((error) => (error.status === 404 ? {} : Promise.reject(error)));
+    if (current.ttl_ms) throw new Error("the key has a TTL, so use everwrite conflicts restore.");
     if (conflict.type !== "string") {
       const body = JSON.stringify(conflict.content ?? []);
       const query = `type=${encodeURIComponent(conflict.type)}${isWholeKey(conflict.rule) ? "&replace=true" : ""}`;

@@ -209,6 +209,8 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: Written) -> I
     node.journal.take()
 
     def call_node(_address: str, method: str, path: str, body: bytes | None = None) -> Any:
+        if path.endswith("/ttl"):
+            return {"ttl_ms": None}
         if path.startswith("/v1/keys/") and method != "GET":
             written.append((method, path, body))
             return None
