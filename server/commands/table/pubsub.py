@@ -38,7 +38,12 @@ def _publish(call: StoreCall) -> object:
     shard = len(name) > len("publish")
     if channel == SWITCH_MASTER and not shard:
         raise CommandError("ERR the channel +switch-master is reserved for the node's own Sentinel events")
-    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, database=call.database)
+    check_length(channel)
+    try:
+        return call.host.pubsub.publish(channel, payload, shard=shard, database=call.database)
+    except CommandError:
+        call.abort()  # as for too many writes, so that no part of the transaction or script takes effect
+        raise
 
 
 def _is_shard(call: StoreCall) -> bool:

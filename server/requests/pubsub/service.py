@@ -13,7 +13,7 @@ import trio
 from everwrite.crdt.database_keys import DATABASES, instance_id, region_tag
 from everwrite.server.commands.handlers.command_table import TABLE, row_of
 from everwrite.server.commands.handlers.events import KeyOutcome, split_database
-from everwrite.server.commands.resp.arguments import LATER
+from everwrite.server.commands.resp.arguments import LATER, CommandError
 from everwrite.server.commands.resp.glob import matches
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
@@ -54,8 +54,15 @@ EXPIRY_SECONDS: Final = 0.02
 PRELOAD_SECONDS: Final = 0.001
 # While a leader's reports cannot reach this node, tracking clients drop their caches at this interval.
 BLIND_SECONDS: Final = 1.0
+# Of the messages that one transaction or script holds until it ends: as much as its writes may have.
+STAGED_BYTES_MAX: Final = 144 << 20
+MESSAGE_OVERHEAD_BYTES: Final = 160
 _FLUSHES: Final = frozenset(index for index, row in enumerate(TABLE) if "flush" in row.flags)
 _SCRIPTS: Final = frozenset(index for index, row in enumerate(TABLE) if "@scripting" in row.categories and row.keys)
+
+
+def _size(channel: bytes, payload: bytes) -> int:
+    return len(channel) + len(payload) + MESSAGE_OVERHEAD_BYTES
 
 
 class _Confirmation(NamedTuple):
@@ -101,7 +108,7 @@ class PubSub:
         self._watches_expiry = False
         self._confirmations: dict[Client, _Confirmation] = {}  # oldest first
         self._leaders = LeadersChanged()
-        self._published = 0
+        self._published = self._staged_bytes = 0
         self._polling = False
         self.watches_log = False
         # They get (request, index, timestamp, record) for the messages of each forwarded command.
@@ -115,17 +122,22 @@ class PubSub:
     # -- for command handlers
 
     def publish(self, channel: bytes, payload: bytes, *, shard: bool = False, database: int = 0) -> int:
-        """Stage a message of the running command, which has this database id. Returns how many receive it."""
+        """Stage a message of the running command, which has this database id. Returns how many receive it.
+
+        Raises `CommandError` beyond `STAGED_BYTES_MAX`.
+        """
+        if not self._has_room(channel, payload):
+            raise CommandError("ERR the messages exceed the 144 MiB of a transaction or script; nothing was done")
         key_map = self._frontend.key_map
         regional = key_map.is_regional(database, channel)
         kind = (REGIONAL_SHARD if shard else REGIONAL) if regional else (SHARD if shard else CHANNEL)
         self._published += 1
         if regional and (tag := region_tag(database)) not in (0, self._region_tag):
             # This region writes for another one, after a takeover or a drain.
-            self._events.stage((tag | (SHARD if shard else CHANNEL), channel, payload))
+            self._stage((tag | (SHARD if shard else CHANNEL), channel, payload))
             if database not in key_map.ids:
                 return 0
-        self._events.stage((kind, channel, payload))
+        self._stage((kind, channel, payload))
         return sum([each.receivers(kind, channel) for each in self._reached(regional)])
 
     def notify(self, kind: str, event: str, stored: bytes) -> None:
@@ -138,7 +150,15 @@ class PubSub:
 
     def truncate(self, mark: int) -> None:
         """Drop what was staged since `mark`, because its writes were rolled back."""
+        self._staged_bytes -= sum(_size(*message[1:]) for message in self._events.staged[mark:])
         del self._events.staged[mark:]
+
+    def _has_room(self, channel: bytes, payload: bytes) -> bool:
+        return not self._events.staged or self._staged_bytes + _size(channel, payload) <= STAGED_BYTES_MAX
+
+    def _stage(self, message: Publication) -> None:
+        self._staged_bytes = (self._staged_bytes if self._events.staged else 0) + _size(message[1], message[2])
+        self._events.stage(message)
 
     def channels_matching(self, pattern: bytes, *, shard: bool = False) -> list[bytes]:
         """The channels with subscribers in any region."""
@@ -231,11 +251,13 @@ class PubSub:
     ) -> None:
         """A command has written, or missed a key. `before` and `after`: the store's last timestamp around it."""
         if index in _FLUSHES and self._changes.is_open:
-            self._events.stage((FLUSH, b"", b""))
+            self._stage((FLUSH, b"", b""))
         if self._notes_commands and after != before:
             self._changes.note_command(words, before, after)
         for message in self._notifications.of_command(TABLE[index], words, keys, reply, changed=after != before):
-            self._events.stage(message)
+            # The limit of writes bounds their events, but nothing else bounds those of misses.
+            if after != before or self._has_room(message[1], message[2]):
+                self._stage(message)
 
     def expired(self, key: bytes) -> tuple[list[Publication], list[Publication]]:
         """The keyspace events and the invalidations for a stored key whose expiry time has come."""

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from everwrite.server.requests.pubsub import service as pubsub
 from tests.support.differential import decode
 from tests.support.serving import Peer, Serving, request, served
 
@@ -156,6 +157,31 @@ def test_messages_of_a_script_that_is_rolled_back_are_dropped(host: Serving, cli
         for command in (greedy, ("multi",), ("incr", "n"), greedy, ("publish", "c", "kept"), ("exec",)):
             client.ask(*command)
         assert decode(subscriber.reply()) == [b"message", b"c", b"kept"]
+
+
+@pytest.mark.parametrize("command", ["publish", "spublish"])
+@pytest.mark.parametrize(("size", "count"), [(100_000, 11), (0, 10_000)])
+def test_messages_count_towards_a_limit(
+    client: Peer, monkeypatch: pytest.MonkeyPatch, command: str, size: int, count: int
+) -> None:
+    monkeypatch.setattr(pubsub, "STAGED_BYTES_MAX", 1 << 20)
+    script = f"redis.call('incr', KEYS[1]) for i = 1, ARGV[1] do redis.pcall('{command}', 'c', ARGV[2]) end return 1"
+    key, text = f"{command}{size}", b"x" * size
+    assert b"messages exceed" in client.ask("eval", script, 1, key, count, text)
+    assert [decode(client.ask("eval", script, 1, key, count // 2, text)) for _ in range(3)] == [1, 1, 1]
+    assert decode(client.ask("get", key)) == b"3"
+
+
+def test_events_of_misses_stop_at_that_limit(host: Serving, client: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pubsub, "STAGED_BYTES_MAX", 10_000)
+    client.ask("config", "set", "notify-keyspace-events", "Em")
+    with host.connect() as subscriber:
+        subscriber.ask("subscribe", "__keyevent@0__:keymiss")
+        client.ask("eval", "for i = 1, 1000 do redis.call('get', 'none') end", 0)
+        client.ask("publish", "__keyevent@0__:keymiss", "end")
+        heard = [*iter(lambda: decode(subscriber.reply())[2], b"end")]
+    client.ask("config", "set", "notify-keyspace-events", "")
+    assert 0 < len(heard) < 100
 
 
 def test_a_reply_without_end(host: Serving, client: Peer) -> None:
