@@ -99,7 +99,9 @@ def document(kind, key, word, number):
 def find(connection, kind, query):
     """The sorted keys that match. Without their content, only the index decides that."""
     options = "NOCONTENT", "LIMIT", 0, 100_000, "PARAMS", 2, "vector", VECTOR, "DIALECT", 2, "TIMEOUT", 20_000
-    total, *keys = connection.call("FT.SEARCH", kind, query, *options)
+    # Only RESP3 has the answer of a region that lacks some of the keys.
+    _, reply, _ = connection.pipeline([("HELLO", 3), ("FT.SEARCH", kind, query, *options), ("HELLO", 2)])
+    total, keys = reply[b"total_results"], [each[b"id"] for each in reply[b"results"]]
     if not total == len(keys) == len({*keys}):
         raise Rejected(f"{query} counts {total} documents, and returns {len(keys)}, {len({*keys})} of them distinct")
     return sorted(keys)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.errors import EverwriteError
-from everwrite.server.commands.handlers.index_catalog import arguments_in, index_records, resolve_index
+from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in, index_records, resolve_index
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.indexing.checkpoints import Checkpoints, checkpoint_name
 from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT, ChangedKeys
@@ -54,7 +54,8 @@ class Entry:
     """An index of the database with the id `database`. Without an `indexer`, `error` is the reply to its queries.
 
     Attributes:
-        is_new: It was created while the node was serving, and has not caught up yet. Queries may get partial answers.
+        is_new: It was created while the node was serving, and has not caught up yet.
+        stand_in: Until then, the index of the same keys from which an alias has moved to this one.
         checkpoint: The name of its checkpoint file.
         moves: The steps of `Index.optimize` so far.
         saved_work: The `work` that its checkpoint includes; None if it has none.
@@ -65,6 +66,7 @@ class Entry:
     record: bytes
     definition: Definition
     is_new: bool = False
+    stand_in: Entry | None = None
     indexer: Indexer | None = None
     error: str = ""
     size_bytes: int = 0
@@ -78,8 +80,13 @@ class Entry:
 
     @property
     def is_defined(self) -> bool:
-        """False while it is only kept for reuse."""
+        """False while it is only kept for reuse, or as a `stand_in`."""
         return self.kept_until == math.inf
+
+    @property
+    def is_built(self) -> bool:
+        """Whether a query need not wait for a scan of the store."""
+        return self.indexer is not None and not self.indexer.has_gap
 
     @property
     def work(self) -> int:
@@ -121,6 +128,7 @@ class Indexes:
         self.is_warm = False
         self.plans: dict[Any, Any] = {}
         self._plans_until = 0.0
+        self._aliases: dict[tuple[int, bytes], Entry] = {}  # by database id and alias, the index that it named last
         self._subscriptions = Subscriptions[Entry]()
         # Ordered sets of the entries that may have keys to index, or something to optimize.
         self._busy: dict[Entry, None] = {}
@@ -135,13 +143,14 @@ class Indexes:
         """An index as the store defines it now, by its name or an alias. Raises `CommandError` if it is unusable."""
         if self._current_key_map() is not self.key_map:
             self.follow(index_records(self.store))
-        name, record = resolve_index(self.store, database_number(database), name)
-        if (entry := self.entries.get((database, name))) is not None and entry.record == record:
-            return entry
-        if record and database not in self.key_map.ids:
-            raise CommandError("ERR the database has moved; nothing was done: select it again")
-        self._define(database, name, record, is_new=self.is_warm)
-        return self.entries.get((database, name))
+        target, record = resolve_index(self.store, database_number(database), name)
+        if (entry := self.entries.get((database, target))) is None or entry.record != record:
+            if record and database not in self.key_map.ids:
+                raise CommandError("ERR the database has moved; nothing was done: select it again")
+            self._define(database, target, record, is_new=self.is_warm)
+        if target != name:
+            self._point(database, name, target)
+        return self.entries.get((database, target))
 
     def follow(self, records: Mapping[tuple[int, bytes], bytes]) -> None:
         """Create, alter and drop indexes to match `index_records`."""
@@ -159,10 +168,21 @@ class Indexes:
         for index, record in wanted.items():
             if (known := self.entries.get(index)) is None or known.record != record:
                 try:
-                    # A database that has moved here is not new, so its queries get no partial answers.
                     self._define(*index, record, is_new=self.is_warm and index[0] in before.ids)
                 except CommandError:
                     continue  # `find` reports it
+        aliases = {(ids[each], alias): name for each in ids for alias, name in aliases_in(self.store, each).items()}
+        self._aliases = {alias: entry for alias, entry in self._aliases.items() if alias in aliases}
+        for alias, name in aliases.items():
+            self._point(*alias, name)
+
+    def _point(self, database: int, alias: bytes, name: bytes) -> None:
+        if (new := self.entries.get((database, name))) is None:
+            return
+        old, self._aliases[database, alias] = self._aliases.get((database, alias), new), new
+        same_keys = (old.definition.json, old.definition.prefixes) == (new.definition.json, new.definition.prefixes)
+        if old is not new and same_keys and not new.is_built:
+            new.stand_in = old if old.is_built else old.stand_in
 
     def review(self) -> None:
         """Free the dropped indexes that were not reused, and retry the unloaded ones. The node calls it regularly."""
@@ -170,8 +190,9 @@ class Indexes:
         if now >= self._plans_until:
             self.plans.clear()  # so that searched terms do not stay in memory
             self._plans_until = now + PLANS_SECONDS
-        for entry in [each for each in self.dropped.values() if now >= each.kept_until]:
-            self._discard(entry)
+        if due := {each for each in self.dropped.values() if now >= each.kept_until}:
+            for entry in due.difference(each.stand_in for each in self.entries.values()):
+                self._discard(entry)
         for entry in [each for each in self._suspended if now >= each.retry_at]:
             self._load(entry, from_checkpoint=False)
 
@@ -353,7 +374,7 @@ class Indexes:
                         pending[entry] = None
                         return True
                 if entry.indexer and not optimize:
-                    entry.error, entry.rebuilds, entry.is_new = "", 0, False
+                    entry.error, entry.rebuilds, entry.is_new, entry.stand_in = "", 0, False, None
                     self._unoptimized[entry] = None
             except EverwriteError as error:
                 entry.error, entry.retry_at = f"ERR {error}", self.clock() + READ_RETRY_SECONDS

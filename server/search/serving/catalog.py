@@ -23,7 +23,7 @@ from everwrite.server.search.schema.chinese import CHINESE, dictionary_version
 from everwrite.server.search.schema.definitions import added_fields, parse_definition
 from everwrite.server.search.schema.words import unsupported
 from everwrite.server.search.serving.permissions import KeysDenied, check_keys
-from everwrite.server.search.serving.shard import PARTLY_ELSEWHERE
+from everwrite.server.search.serving.replies import PARTLY_ELSEWHERE
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client

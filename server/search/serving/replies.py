@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import Simple, encode
 from everwrite.server.search.aggregation.pipeline import Grouping, collector_of, feed, numbered
 from everwrite.server.search.messages import Hit, Partial
@@ -15,7 +16,9 @@ from everwrite.server.search.serving.encoding import encode_results
 from everwrite.server.search.steps import Allowance, Steps, batches, sorted_in_steps
 from everwrite.server.search.values import Row, order_of
 
-__all__ = ["Results", "encoded", "results_of"]
+__all__ = ["PARTLY_ELSEWHERE", "Results", "encoded", "results_of"]
+
+PARTLY_ELSEWHERE: Final = "residency rules keep some of the index's keys out of this region"
 
 
 class Results(NamedTuple):
@@ -45,8 +48,11 @@ def results_of(
 
 
 def encoded(results: Results, options: Options, protocol: int) -> Steps[bytes]:
-    """The reply."""
+    """The reply. Raises `CommandError` if it lacks results, and has no place for the warning."""
     total, items, warnings = results
+    if warnings and (protocol == 2 or options.tag_field is not None):
+        # The other warning is that of release 0.6 during a first build.
+        raise CommandError(f"{'RESIDENCY' if warnings[0] == PARTLY_ELSEWHERE else 'LOADING'} {warnings[0]}")
     chunks: list[bytes] = []
     for some in batches(items):
         is_tag = options.tag_field is not None

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
+
+import msgspec
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, User
@@ -21,7 +24,7 @@ from everwrite.server.search.querying.query import fields_in
 from everwrite.server.search.schema.definitions import Definition, parse_definition
 from everwrite.server.search.serving.info import info_reply, statistics_of
 from everwrite.server.search.serving.permissions import check_keys
-from everwrite.server.search.serving.replies import Results, encoded, results_of
+from everwrite.server.search.serving.replies import PARTLY_ELSEWHERE, Results, encoded, results_of
 from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
@@ -39,8 +42,6 @@ DRAIN_PART: Final = 0.5
 # A query with few results is repeated if one of them has changed meanwhile, so that its page is in order.
 ATTEMPTS: Final = 3
 REPEATED_HITS_MAX: Final = 100
-PARTLY_ELSEWHERE: Final = "residency rules keep some of the index's keys out of this region"
-INCOMPLETE: Final = "the index is being built, so results may be missing: see percent_indexed in FT.INFO"
 
 
 class ShardsDisagree(CommandError):
@@ -85,13 +86,15 @@ class Shard:
         subset, barred = self._subset(database, context.partitions), self._gate.barred
         if options is None:
             return (yield from self._describe(entry, context, subset)), []
+        if entry.stand_in is not None and entry.name != command[1]:
+            entry = yield from self._choose_for_alias(entry, entry.stand_in, options, context)
         warnings, definition, record = self._check_residency(entry), entry.definition, entry.record
         plan = plan_of(options, definition, indexes.plans)
         if context.user is None and not (yield from self._drain(entry, context.seconds)):
             found = yield from self._scan(entry, options.count, subset)
         else:
             found = yield from self._search(entry, options, plan, context, subset, memory)
-        found.record, found.warnings = record, warnings + found.warnings
+        found.record, found.warnings = record, warnings
         now = self._gate.barred
         if (now and now.encode()) != (barred and barred.encode()) and (warnings or self._check_residency(entry)):
             raise CommandError("LOADING the residency rules have changed during the query; try again")
@@ -103,6 +106,19 @@ class Shard:
             return found, found.hits
         results = yield from results_of(options, plan, [found], memory, whole=True)
         return (yield from encoded(results, options, context.protocol)), found.hits
+
+    def _choose_for_alias(self, new: Entry, old: Entry, options: Options, context: Context) -> Steps[Entry]:
+        """The old index, if the new one is not built after a short wait and the query suits the old schema."""
+        try:
+            plan_of(options, old.definition, self._indexes.plans)
+        except CommandError:
+            return new
+        added = new.definition.fields.keys() - old.definition.fields.keys()
+        if any(source in added for source, _ in options.fields):
+            return new
+        deadline = self._indexes.clock() + context.seconds * SOFT_CATCH_UP_PART
+        yield from self._indexes.catch_up(new, deadline, deadline)
+        return old if old.is_built and not new.is_built else new
 
     def _describe(self, entry: Entry, context: Context, subset: Subset | None) -> Steps[bytes | Partial]:
         indexes, began = self._indexes, self._indexes.clock()
@@ -123,19 +139,19 @@ class Shard:
         needs_added, uses_added = _use_of_added_fields(entry, options, plan)
         if uses_added and not needs_added:
             yield from indexes.catch_up(entry, soft_deadline, soft_deadline, whole_schema=True)
+            try:
+                plan = _without_added_fields(entry, options, plan)
+            except CommandError:
+                needs_added = True
         for _ in range(ATTEMPTS):
             is_complete = yield from indexes.catch_up(
                 entry, deadline, soft_deadline, context.positions, whole_schema=needs_added
             )
-            if (indexer := entry.indexer) is None:
-                break
-            lacks_added = uses_added and bool(indexer.missing_fields)
-            if not (is_complete or entry.is_new or (lacks_added and not indexer.has_gap)):
+            if not is_complete:
                 break
             memory.add(-memory.used)
             execution = Execution(indexes, entry, options, plan, memory)
             found = yield from execution.run(subset, 0 if context.partitions else options.offset)
-            found.warnings = [] if is_complete and not lacks_added else [INCOMPLETE]
             small = len(found.hits) < REPEATED_HITS_MAX and (plan.query.knn or not options.aggregates)
             if not (execution.is_stale and small and indexes.clock() < began + context.seconds / 4):
                 break
@@ -201,6 +217,14 @@ def _use_of_added_fields(entry: Entry, options: Options, plan: Plan) -> tuple[bo
     sources = [options.sort_by, options.tag_field, *(plan.mirrored or {}).values()]
     terms = [*fields_in(plan.query.filter), *fields_in(plan.query.knn), *[(each,) for each in sources]]
     return any(each and missing.issuperset(each) for each in terms), any(map(missing.intersection, terms))
+
+
+def _without_added_fields(entry: Entry, options: Options, plan: Plan) -> Plan:
+    """A plan that matches only the fields that all documents have in the index. Raises `CommandError`."""
+    missing = entry.indexer.missing_fields if entry.indexer is not None else ()
+    fields = {name: field for name, field in entry.definition.fields.items() if name not in missing}
+    earlier = plan_of(options, dataclasses.replace(entry.definition, fields=fields), {})
+    return msgspec.structs.replace(plan, query=earlier.query)
 
 
 def merged_reply(

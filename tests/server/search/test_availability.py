@@ -97,13 +97,13 @@ def test_recent_changes_of_another_region_come_before_its_backlog(searcher, remo
     assert searcher.keys("@g:{x}") == ["homed", "old"]
 
 
-def test_a_first_build_answers_at_the_timeout_with_a_warning(searcher):
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_first_build_gives_no_partial_answer(searcher, protocol):
     fill(searcher, 600)
     searcher.indexes.is_warm = True
     searcher.create("SCHEMA g TAG")
-    reply = searcher.hurried("FT.SEARCH", "i", "*")
-    assert 0 < reply["total_results"] < 600
-    assert "being built" in reply["warning"][0]
+    with pytest.raises(CommandError, match="LOADING the index 'i' is being built"):
+        searcher.hurried("FT.SEARCH", "i", "*", protocol=protocol)
     searcher.settle()
     reply = searcher.hurried("FT.SEARCH", "i", "*")
     assert (reply["total_results"], reply["warning"]) == (600, [])

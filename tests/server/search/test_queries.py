@@ -269,6 +269,11 @@ def test_barred_keys_are_never_found(searcher):
 
     next(running := searcher.steps("FT.SEARCH", "i", "*"))
     assert bar(b"d:eu:") == (["d:us:1"], 1, 1)
+    # These replies have no place for the warning.
+    for command, protocol in (("FT.SEARCH i *", 2), ("FT.AGGREGATE i *", 2), ("FT.TAGVALS i g", 3)):
+        for sharded in (False, True):
+            with pytest.raises(CommandError, match="RESIDENCY residency rules keep some"):
+                searcher.run(*command.split(), protocol=protocol, sharded=sharded)
     with pytest.raises(CommandError, match="rules have changed"):
         finish(running)
     assert bar(b"e") == (["d:eu:1", "d:us:1"], 2, 0)

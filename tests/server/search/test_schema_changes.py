@@ -2,6 +2,10 @@
 
 import pytest
 
+from everwrite.bindings import access
+from everwrite.server.commands.handlers.index_catalog import alias_record, index_records
+from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.search.indexing import indexes
 from tests.cluster.processes import running_node
 from tests.server.search.test_indexing import fill
 from tests.support.differential import decode
@@ -15,19 +19,72 @@ def test_queries_go_on_while_added_fields_are_indexed(searcher):
     searcher.keys()
     searcher.settle()
     searcher.create("SCHEMA g TAG t TEXT n NUMERIC u TEXT SORTABLE")
-    searcher.hset("y", g="tag599", n=599)
+    searcher.hset("y", g="tag599", n=599, u="cow")
 
     def ask(query, *options):
         reply = searcher.hurried("FT.SEARCH", "i", query, "NOCONTENT", *options, steps=30)
         return [each["id"] for each in reply["results"]], bool(reply["warning"])
 
     assert ask("@g:{tag599}") == (["k0599", "y"], False)
-    assert ask("dog") == (["z"], True)
-    assert ask("@n>=599") == (["y"], True)
-    assert ask("@t:dog", "SORTBY", "u") == (["z"], True)
+    # A word without a field is looked up in the earlier fields, also in documents that have the added one indexed.
+    assert (ask("dog"), ask("cow")) == ((["z"], False), ([], False))
+    for words in (["@n>=599"], ["@t:dog", "SORTBY", "u"]):
+        with pytest.raises(CommandError, match="LOADING"):
+            ask(*words)
     assert searcher.hurried("FT.INFO", "i")["indexing"] == 1
     assert searcher.keys("@n>=599") == ["k0599", "y", "z"]
     assert ask("cat") == (["z"], False)
+
+
+def move_alias(searcher, name, definition, dropped=None):
+    """As a region gets the steps after a partition: all at once."""
+    searcher.create(definition, name)
+    access.system_set(searcher.store, b"indexes/0/shop", alias_record(name.encode()))
+    if dropped:
+        searcher.create("", dropped)
+
+
+@pytest.fixture
+def shop(searcher, monkeypatch):
+    monkeypatch.setattr(indexes, "REUSED_DOCUMENTS_MIN", 100)
+    fill(searcher, 600)
+    move_alias(searcher, "first", "PREFIX 1 k SCHEMA g TAG")
+    searcher.indexes.follow(index_records(searcher.store))
+    searcher.settle()
+    return lambda query, *options: searcher.hurried("FT.SEARCH", "shop", query, *options, protocol=2, steps=5)[0]
+
+
+@pytest.mark.parametrize("polls", [False, True])
+def test_an_alias_uses_its_old_index_until_the_new_one_is_built(searcher, shop, polls):
+    for name, dropped in (("second", "first"), ("third", "second")):
+        move_alias(searcher, name, f"PREFIX 1 k SCHEMA g TAG n NUMERIC n AS {name} NUMERIC", dropped)
+        if polls:
+            searcher.indexes.follow(index_records(searcher.store))
+        assert shop("*") == 600
+    searcher.now += 2 * indexes.REUSE_SECONDS
+    searcher.indexes.review()
+    searcher.hset("k-new", g="x", n=1000)
+    assert shop("*") == 601
+    for words in (["@n:[0 +inf]"], ["*", "RETURN", 1, "third"]):
+        with pytest.raises(CommandError, match="LOADING"):
+            shop(*words)
+    with pytest.raises(CommandError, match="LOADING"):
+        searcher.hurried("FT.SEARCH", "third", "*", steps=5)
+    searcher.indexes.follow(index_records(searcher.store))
+    searcher.settle()
+    assert shop("@n:[0 +inf]") == 601
+    searcher.now += 2 * indexes.REUSE_SECONDS
+    searcher.indexes.review()
+    assert not searcher.indexes.dropped
+
+
+def test_an_index_of_other_keys_does_not_stand_in(searcher, shop):
+    fill(searcher, 700, "other")
+    move_alias(searcher, "second", "PREFIX 1 other SCHEMA g TAG", "first")
+    with pytest.raises(CommandError, match="LOADING"):
+        shop("*")
+    searcher.settle()
+    assert shop("*") == 700
 
 
 @pytest.fixture(scope="module")
