@@ -56,6 +56,8 @@ cdef int note_path(Keyspace keys, int kind, const Written* winner, const Written
 cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil
 # Give the notes from offset `start` on their losers' expiry times. `held_ms` is the key's from before the change.
 cdef void note_expiry_times(Keyspace keys, size_t start, const Change* change, int64_t held_ms) noexcept nogil
+# Whether a bounded counter would show, but for increments that were made without knowing of it.
+cdef bint increments_hide_bound(const Head* head) noexcept nogil
 cdef int kinds_alive(const Head* head) noexcept nogil     # how many kinds have something alive
 # To be called when a change says which deadline was reached (`over`), before anything is removed.
 cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) noexcept nogil

@@ -14,7 +14,7 @@ from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_LAST, KIND_SET, KIND_STRING, SPACE_USER, Head, head_context, head_count,
+    KIND_BITS, KIND_BOUNDED, KIND_LAST, KIND_SET, KIND_STRING, SPACE_USER, Head, head_context, head_count,
     head_deadline, head_find, head_kind, head_string_live, rows_sum, wide_t,
 )
 from everwrite.keys.data_type cimport DataType
@@ -103,7 +103,7 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
     cdef Written winner
     cdef Written loser
     cdef Written string = written_in(head)
-    if not notes.wanted:
+    if not notes.wanted or increments_hide_bound(head):     # which is repaired at once
         return Status.OK
     if head_string_live(head):
         # Also of a counter, which has no register.
@@ -299,6 +299,12 @@ cdef int clear_kinds(Notes* notes, Keyspace keys, int mask, const Seen* seen, in
             break
     buffer_free(&left)
     return min(status, 0)
+
+
+cdef bint increments_hide_bound(const Head* head) noexcept nogil:
+    if not head_count(head, KIND_BOUNDED) or head_kind(head) != KIND_STRING or head_count(head, KIND_BITS):
+        return False
+    return head.tombstone or not head.has_register or dot_compare(head.dot, head_find(head, KIND_BOUNDED).newest) < 0
 
 
 cdef int kinds_alive(const Head* head) noexcept nogil:

@@ -2,9 +2,12 @@
 
 from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
-from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, Change, Part, change_parse, part_next
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, ELEMENT_WRITE, PART_ELEMENT, Change, Part, change_parse, part_next
 from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.state cimport KIND_BOUNDED, USED_NAME
+from everwrite.keys.conflicts cimport increments_hide_bound
 from everwrite.keys.delete_wins cimport is_defeated
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.ttl.expiry_repairs cimport LostTtl, Repair, checked, copied, is_own, last_own_update
@@ -26,6 +29,31 @@ cdef enum:
     QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
     VISITS_PER_UPDATE = 4        # a step also ends after so many repairs that find nothing to do
     WATCHED_MAX = 10000          # for a store that never raises its horizon
+
+
+cdef class HiddenBound(Repair):
+    """Makes a bounded counter the key's newest type again, by an amount of no generation, which every join drops.
+
+    It leaves the increments that hid the counter: they may follow a delete that has yet to arrive.
+    """
+
+    cdef int run(self, Keyspace keys) except -1:
+        if keys.absent or not increments_hide_bound(&keys.head):
+            return 0
+        cdef bytes name = bytes(USED_NAME), amount = bytes(8)
+        checked(keys, delta_begin(keys))
+        checked(keys, put_element(keys, KIND_BOUNDED, bytes_slice(name), ELEMENT_WRITE, bytes_slice(amount), 0, False))
+        return 1 + checked(keys, delta_end(keys))
+
+
+cdef int _queue_hidden_bound(ExpiryConflicts conflicts) noexcept with gil:
+    cdef Repair repair
+    try:
+        repair = HiddenBound()
+        repair.key = copied(conflicts.keys.loaded_key())
+        return conflicts.queue_urgent(repair)
+    except BaseException as error:
+        return conflicts.fail(error)
 
 
 cdef class ExpiryConflicts:
@@ -65,7 +93,10 @@ cdef class ExpiryConflicts:
             return merge_change(self.keys, &change)
         if self.keys.head.collection_count and (status := follow_fields(self, self.keys, &change)) < 0:
             return status
-        return merge_recorded(self, &change) if is_recorded(self, &change) else merge_unrecorded(self, &change)
+        status = merge_recorded(self, &change) if is_recorded(self, &change) else merge_unrecorded(self, &change)
+        if status >= 0 and self.keys.head.collection_count and increments_hide_bound(&self.keys.head):
+            return _queue_hidden_bound(self)
+        return status
 
     cdef int fail(self, object error) noexcept:
         self.keys.errors.stop_writing(error)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import permutations
 from random import Random
 
@@ -13,11 +13,14 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite.api.database import Database
 from everwrite.bindings import ordered_access
+from everwrite.bindings.discarded import take_notes
 from everwrite.errors import GapError, InsufficientRightsError, OverflowError, WrongTypeError
 from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state
+from tests.support.native import keep_notes
 from tests.support.sampling import examples
+from tests.support.stores import exchange, join_state, send_changes, stream_changes
 
 START_MS = 1_700_000_000_000
 
@@ -368,3 +371,63 @@ def test_a_walk_finds_bounded_counters_among_all_else() -> None:
     # Elements are passed over, and strings aren't looked at.
     assert looks <= (150 + 2 * len(wanted)) // 7 + 1
     assert ordered_access.bounded_keys(open_store(2)) == ([], None)
+
+
+@pytest.mark.parametrize("send", [send_changes, lambda sender, receiver: join_state(sender, receiver, b"stock")])
+def test_a_decrement_before_its_arrival_does_not_hide_the_counter(send: Callable[[Database, Database], object]) -> None:
+    one, two, three = stores = [open_store(number) for number in (1, 2, 3)]
+    keep_notes(one)
+    one.bounded_counter(b"stock").increment(100)
+    for step in (1, 2):
+        two.set_time(START_MS + 100 * step)
+        assert two.counter(b"stock").decrement(3) == -3 * step
+        send(two, one)
+        assert one.bounded_counter(b"stock").value == 100
+    send(two, three)
+    for db in (two, three):
+        send(one, db)
+        with pytest.raises(InsufficientRightsError):
+            db.bounded_counter(b"stock").decrement(1)
+    assert [(note.kind, note.loser_value) for note in take_notes(one)[0]] == [("string", b"-3"), ("string", b"-6")]
+    assert one.bounded_counter(b"stock").decrement(100) == 0
+    exchange(*stores)
+    assert {(db.bounded_counter(b"stock").value, db.digest(), db.verify().ok) for db in stores} == {
+        (0, one.digest(), True)
+    }
+
+
+def test_a_store_that_makes_no_repair_follows_one_that_does() -> None:
+    """As one of release 0.6 does."""
+    old, new = open_store(1), open_store(2)
+    old.expiry_conflicts.enabled = False
+    old.bounded_counter(b"stock").increment(100)
+    new.set_time(START_MS + 100)
+    new.counter(b"stock").decrement(3)
+    send_changes(new, old)
+    assert old.kind(b"stock") == "string"
+    exchange(old, new)
+    assert (old.bounded_counter(b"stock").value, old.digest()) == (100, new.digest())
+
+
+def test_increments_that_overtake_the_delete_of_a_counter_are_kept() -> None:
+    one, two, three = stores = [open_store(number) for number in (1, 2, 3)]
+    one.bounded_counter(b"k").increment(100)
+    exchange(*stores)
+    one.delete(b"k")
+    send_changes(one, two)
+    two.set_time(START_MS + 100)
+    two.counter(b"k").increment(5)
+    stream_changes(two, three)
+    assert three.kind(b"k") == "bounded counter"
+    exchange(*stores)
+    assert [db[b"k"] for db in stores] == [b"5"] * 3
+
+
+def test_a_newer_set_still_replaces_the_counter() -> None:
+    one, two = open_store(1), open_store(2)
+    one.bounded_counter(b"k").increment(100)
+    two.set_time(START_MS + 100)
+    two[b"k"] = b"7"
+    two.counter(b"k").decrement(1)
+    exchange(one, two)
+    assert one[b"k"] == two[b"k"] == b"6"
