@@ -21,6 +21,9 @@ cdef inline bint is_defeated(const Head* head, const Change* change) noexcept no
 
 # Drop a stable delete from the loaded head, as a compaction may have done on other replicas.
 cdef void forget_stable_delete(Keyspace keys) noexcept nogil
+# Whether the key has a HyperLogLog or Bloom filter that other regions may write. Their adds rewrite older items, which
+# would survive a concurrent delete with them, so its deletes win under every policy.
+cdef bint has_shared_sketch(Keyspace keys) noexcept nogil
 cdef bint stamps_writes(Keyspace keys) noexcept nogil
 # The least basis of a local update of the key with this entry key.
 cdef uint64_t stamp_basis(Keyspace keys, Slice entry_key, bint creates) noexcept nogil

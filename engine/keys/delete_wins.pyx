@@ -7,7 +7,8 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, SPACE_USER, Head, Replacement, Row, head_context, head_row, reset_row, rows_find,
+    ELEMENT_KINDS, KIND_BLOOM, KIND_HYPERLOGLOG, SPACE_USER, Head, Replacement, Row, head_context, head_count,
+    head_find, head_row, reset_row, rows_find,
 )
 from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
@@ -28,6 +29,12 @@ cdef void forget_stable_delete(Keyspace keys) noexcept nogil:
         keys.head.deleted = Dot(0, 0)
 
 
+cdef bint has_shared_sketch(Keyspace keys) noexcept nogil:
+    if not keys.head.collection_count or not keys.is_shared(keys.loaded_key()):
+        return False
+    return head_count(&keys.head, KIND_HYPERLOGLOG) != 0 or head_count(&keys.head, KIND_BLOOM) != 0
+
+
 cdef bint stamps_writes(Keyspace keys) noexcept nogil:
     if keys.key.data[0] != SPACE_USER:
         return False
@@ -36,6 +43,7 @@ cdef bint stamps_writes(Keyspace keys) noexcept nogil:
     return (
         keys.delete_wins(keys.loaded_key())
         or keys.evictions_win(keys.loaded_key())
+        or has_shared_sketch(keys)
         or _has_unstable_delete(keys)
         or (own != NULL and own.basis != 0 and not vector_covers(keys.key_horizon(), own.origin, own.context))
     )
@@ -71,6 +79,8 @@ cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
 
 
 cdef inline bint _journals_losers(Keyspace keys) noexcept nogil:
+    if head_find(&keys.head, KIND_HYPERLOGLOG) != NULL or head_find(&keys.head, KIND_BLOOM) != NULL:
+        return True
     return keys.delete_wins(keys.loaded_key()) or keys.evictions_win(keys.loaded_key())
 
 

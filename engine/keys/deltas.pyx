@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.changes.coalescing cimport coalesce_delta
-from everwrite.keys.delete_wins cimport stamp_delta, stamps_writes
+from everwrite.keys.delete_wins cimport has_shared_sketch, stamp_delta, stamps_writes
 from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.increment_hints cimport lacks_increments
@@ -319,7 +319,7 @@ cdef bint takes_updates(Keyspace keys) noexcept nogil:
 
 cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
     # A SERIAL delete that was never accepted may arrive after the writes that have followed it.
-    cdef bint wins = may_win and not keys.is_serial and keys.delete_wins(keys.loaded_key())
+    cdef bint wins = not keys.is_serial and (has_shared_sketch(keys) or may_win and keys.delete_wins(keys.loaded_key()))
     # Otherwise concurrent updates survive the delete, and must still expire.
     cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) and not wins else 0
     cdef int status = delta_begin_delete(keys) if wins else delta_begin(keys)

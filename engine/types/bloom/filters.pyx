@@ -149,7 +149,9 @@ cdef int op_filter_reserve(Keyspace keys, Slice key, const FilterParameters* par
 
 
 cdef inline bint _may_race_delete(Keyspace keys) noexcept nogil:
-    """False only for a cluster's sole node: a region's nodes also race, at the level ONE. Embedded stores may."""
+    """Whether an add may survive a concurrent delete: between embedded stores, or a region's nodes at the level ONE."""
+    if keys.is_shared(keys.loaded_key()):
+        return False    # see `has_shared_sketch`
     if keys.region_count != 1:
         return True
     cdef size_t size = keys.applied.size

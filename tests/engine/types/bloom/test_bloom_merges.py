@@ -22,9 +22,10 @@ from tests.support.stores import (
 
 
 def stores_of(count, **options):
+    """Stores whose adds survive a delete. Those of regions do not: see test_deleted_sketches.py."""
     stores = [open_store(number, **options) for number in range(1, count + 1)]
     for db in stores:
-        siblings.set_peers(db, other_regions=True, region_count=count)
+        siblings.set_peers(db, other_regions=False, region_count=count)
     return stores
 
 

@@ -1,0 +1,94 @@
+"""An add that races the delete of a HyperLogLog or Bloom filter brings back no deleted item."""
+
+from random import Random
+
+import pytest
+
+from everwrite.bindings import discarded
+from tests.support import native
+from tests.support.regions import regions
+from tests.support.sampling import seeds
+from tests.support.stores import collect_garbage, exchange, join_state, stream_changes
+
+ADDS = {"pfadd": "pfcount", "bf.madd": "bf.card"}
+OLD = [f"old{number}" for number in range(2000)]
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with regions(tmp_path_factory.mktemp("regions"), 3, shared=True) as found:
+        for region in found:
+            native.keep_notes(region.store)
+        yield found
+
+
+@pytest.fixture
+def three(servers):
+    converge(servers)
+    servers[0]("flushall")
+    converge(servers)
+    for region in servers:
+        discarded.take_notes(region.store)
+    return servers
+
+
+def converge(some):
+    while any(region.store.applied != some[0].store.applied for region in some):
+        exchange(*(region.store for region in some))
+    assert len({region.store.digest() for region in some}) == 1
+
+
+@pytest.mark.parametrize("by_state", [False, True])
+@pytest.mark.parametrize("add", ADDS)
+@pytest.mark.parametrize(
+    ("removal", "left"),
+    [
+        ("del k", 0), ("flushdb", 0), ("expire k 0", 0), ("rename k other", 0), ("{add} t x / rename t k", 1),
+        ("{add} t x / copy t k replace", 1), ("multi / del k / {add} k x / exec", 1), ("set k text / del k", 0),
+    ],
+)  # fmt: skip
+def test_the_delete_wins(three, add, removal, left, by_state):
+    one, two, _ = three
+    for start in range(0, len(OLD), 10):
+        one(add, "k", *OLD[start : start + 10])
+    converge(three)
+    one.run(removal.format(add=add))
+    two.after(one).pipeline([(add, "k", f"new{number}") for number in range(200)])
+    if by_state:
+        join_state(two.store, one.store, b"k")
+        join_state(one.store, two.store, b"k")
+    else:
+        stream_changes(two.store, one.store)
+    assert one(ADDS[add], "k") == left
+    converge(three)
+    assert [region(ADDS[add], "k") for region in three] == [left] * 3
+    assert "delete" in {note.rule for note in discarded.take_notes((one if by_state else two).store)[0]}
+    two(add, "k", "later")
+    converge(three)
+    assert one(ADDS[add], "k") == left + 1
+
+
+@pytest.mark.parametrize("add", ADDS)
+def test_adds_after_a_collected_delete_stay(three, add):
+    one, two, _ = three
+    one(add, "k", *OLD)
+    one("del", "k")
+    converge(three)
+    collect_garbage(*(region.store for region in three))
+    two.run(f"{add} k a / {add} k b")
+    one.run(f"{add} k c / {add} k d")
+    converge(three)
+    assert [region(ADDS[add], "k") for region in three] == [4] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("add", ADDS)
+@pytest.mark.parametrize("seed", seeds(300, 5))
+def test_regions_converge_by_their_logs(three, add, seed):
+    chance = Random(seed)
+    scripts = [f"{add} k x#"] * 4 + ["del k", "expire k 1000#", "persist k", f"{add} t x# / rename t k"]
+    for step in range(40):
+        chance.choice(three).run(chance.choice(scripts).replace("#", str(step)))
+        if chance.random() < 0.4:
+            stream_changes(*(region.store for region in chance.sample(three, 2)))
+    converge(three)
