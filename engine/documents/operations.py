@@ -169,10 +169,13 @@ def _create(document: JsonDocument, path: Path, value: object) -> bool:
 def merge(document: JsonDocument, path: Path, patch: object) -> bool:
     """Apply a merge patch (RFC 7396) to the matches, or create the path as `put` does. Returns whether it could."""
     nodes = path.query.find(document)
-    if not nodes:
-        return _create(document, path, patch)
     members = _members_in(patch)
     document.spend(-_VISITS_PER_MEMBER * members)  # applying it once is always within the budget
+    if not nodes:
+        created = _create(document, path, _emptied(patch))
+        for parent in path.query.find(document) if members else ():
+            _fill(document, parent, patch)
+        return created
     targets: Iterable[JsonNode | None] = nodes
     if len(_outermost(nodes)) < len(nodes):
         # Merging into one match may replace or remove those below it.
@@ -188,17 +191,34 @@ def _members_in(patch: object) -> int:
 
 
 def _merge_into(document: JsonDocument, node: JsonNode, patch: object) -> None:
-    if not isinstance(patch, dict) or node.type != "object":
+    if not isinstance(patch, dict) or (node.type != "object" and node.parent and node.parent.type == "array"):
         document.set(node, _without_nulls(patch))
+    elif node.type != "object":
+        document.set(node, {})
+        _fill(document, document.member(node.parent, node.key) if node.parent else document.root, _without_nulls(patch))
     else:
         for key, value in patch.items():
             member = document.member(node, key)
             if value is None:
                 document.remove([] if member is None else [member])
             elif member is None:
-                document.add(node, key, _without_nulls(value))
+                document.add(node, key, _emptied(value))
+                _fill(document, document.member(node, key), _without_nulls(value))
             else:
                 _merge_into(document, member, value)
+
+
+def _emptied(value: object) -> object:
+    return {} if isinstance(value, dict) else value
+
+
+def _fill(document: JsonDocument, node: JsonNode | None, value: object) -> None:
+    """Write the members of a new object apart from it, so that they stay if a concurrent creation of it wins."""
+    if node is not None and isinstance(value, dict) and value:
+        document.fill(node, {key: _emptied(member) for key, member in value.items()})
+        for key, member in value.items():
+            if isinstance(member, dict):
+                _fill(document, document.member(node, key), member)
 
 
 def _without_nulls(patch: object) -> object:

@@ -1,4 +1,4 @@
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import final
 
 from everwrite.types.json.json_view import JsonNode, JsonView
@@ -9,6 +9,7 @@ __all__ = ["JsonDocument", "checked_number"]
 class JsonDocument(JsonView):
     def set(self, node: JsonNode | None, value: object) -> None: ...
     def add(self, node: JsonNode, key: str, value: object) -> None: ...
+    def fill(self, node: JsonNode, members: Mapping[str, object]) -> None: ...
     def insert(
         self, node: JsonNode, left: JsonNode | None, right: JsonNode | None, values: Sequence[object]
     ) -> None: ...

@@ -253,6 +253,14 @@ cdef class JsonDocument(JsonView):
         self.reload()
         self.replace(_new_child(self, node, _member_step(key)), value)
 
+    def fill(self, JsonNode node not None, members):
+        """Give an empty object its members, by one change."""
+        self.begin_edit(node)
+        element_clear(&self.keys.element)
+        for index, (key, value) in enumerate(members.items()):
+            self.put_value(node.depth + 1, node.path, _member_step(key), index, value)
+        self.end_edit()
+
     def insert(self, JsonNode node not None, JsonNode left, JsonNode right, values):
         """Insert a sequence of values into an array, between adjacent items; None stands for the array's end there."""
         cdef Slice before = _position_in(left), behind = _position_in(right)

@@ -59,6 +59,7 @@ TYPES = {
     "json": ('JSON.SET A $ {"a":[1,2],"n":2,"s":"x","t":true,"":{}}', [
         "JSON.ARRAPPEND A $.a 3; JSON.ARRINSERT A $.a 1 4", "JSON.ARRPOP A $.a", "JSON.ARRTRIM A $.a 1 1",
         "JSON.CLEAR A $.a", "JSON.DEL A $.s; JSON.FORGET A $.t", 'JSON.MERGE A $ {"n":null,"o":{"p":1}}',
+        'JSON.MERGE B $ {"z":{"y":{},"x":[1]},"a":1}',
         "JSON.MSET A $.n 5 B $ [1]", "JSON.NUMINCRBY A $.n 2; JSON.NUMMULTBY A $.n 3", 'JSON.STRAPPEND A $.s "y"',
         "JSON.TOGGLE A $.t", f"JSON.SET A $ {NUMBERS}; JSON.SET A $[3] true; JSON.ARRINSERT A $ 256 1; COPY A B",
         f"JSON.SET A $.a {NUMBERS}; JSON.NUMINCRBY A $.a[9] 2; JSON.ARRPOP A $.a 1; JSON.ARRTRIM A $.a 2 99",

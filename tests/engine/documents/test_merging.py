@@ -63,6 +63,17 @@ def test_both_edits_survive(start: Any, earlier: Any, later: Any, merged: Any) -
 
 
 @pytest.mark.parametrize(
+    ("start", "path"), [(None, "$"), (7, "$"), ({}, "$.new"), ({"new": None}, "$.new"), ({}, "$"), ({"new": 1}, "$")]
+)
+def test_merges_that_create_one_object_keep_all_members(start: Any, path: str) -> None:
+    earlier = {"new": {"a": 1, "deep": {"x": [1]}, "both": 1}, "empty": {}}
+    later = {"new": {"b": 2, "deep": {"y": 2}, "both": 2}}
+    one, _ = concurrently(start, (merge, path, earlier), (merge, path, later))
+    merged = {"new": {"a": 1, "b": 2, "deep": {"x": [1], "y": 2}, "both": 2}, "empty": {}}
+    assert shown(one) == (merged if path == "$" else {"new": merged})
+
+
+@pytest.mark.parametrize(
     ("start", "path", "loser", "winner", "winner_text"),
     [
         ({"a": 1}, "$.a", "lost", "won", b'"won"'),
