@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tests.combination import checks, copies, erasure, plans, residency, scripts, search, users, way_back, way_in
+from tests.combination import checks, copies, erasure, plans, races, residency, scripts, search, users, way_back, way_in
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
@@ -327,6 +327,7 @@ operation("erase")(erasure.erase_and_search)
 _INDEX_COMMANDS = "FT.CREATE", "FT.ALTER", "FT.ALIASADD", "FT.ALIASUPDATE", "FT.ALIASDEL", "FT.DROPINDEX"
 operation("reindex", *_INDEX_COMMANDS, quiet=True)(search.drop_and_create)
 operation("limited user")(users.limit_user)
+operation("race", needs=races.is_possible, quiet=True)(races.race)
 
 
 # Data

@@ -1,0 +1,63 @@
+"""Writes the same keys on both sides of a short partition, and checks what the merge and a restore leave."""
+
+import json
+from functools import partial
+
+from tests.combination.cluster import FIRST_REGION
+from tests.combination.connection import Refused
+from tests.combination.findings import until
+
+DATABASE = 14  # no lane has it
+OLD = [f"old{number}" for number in range(2000)]
+KEYS = "visitors", "mailed", "stock", "profile", "login"
+
+
+def is_possible(shape):
+    """In a sharded region, only some nodes would journal the conflict."""
+    return shape.regions > 1 and shape.direct and not (shape.mixed or shape.was_sharded)
+
+
+def race(run, rng, fault):
+    cluster = run.cluster
+    other = rng.choice([region for region in cluster.regions if region != FIRST_REGION])
+    here, there = (partial(cluster.command, region, DATABASE) for region in (FIRST_REGION, other))
+
+    def check(region):
+        ask = partial(cluster.command, region, DATABASE)
+        found = ask("EXISTS", "visitors", "mailed"), ask("GET", "stock"), json.loads(ask("JSON.GET", "profile") or "0")
+        if found != (0, b"100", {"a": 1, "b": 2}):
+            raise Refused(f"{region}: {found}")
+        return True
+
+    here("PFADD", "visitors", *OLD)
+    here("BF.MADD", "mailed", *OLD)
+    until(lambda: there("EXISTS", "visitors", "mailed") == 2, "the sketches replicate")
+    near, far = ([node for node in cluster.nodes if (node.region == other) == side] for side in (False, True))
+    cluster.network.block({pair for a in near for b in far for pair in ((a.name, b.name), (b.name, a.name))})
+    here("DEL", "visitors", "mailed")
+    here("EW.BCOUNTER", "stock", "MIN", 0, "ADD", 100)
+    here("JSON.MERGE", "profile", "$", '{"a":1}')
+    here("SET", "login", "lost", "EX", 86400)
+    there("PFADD", "visitors", *(f"new{number}" for number in range(200)))
+    there("BF.ADD", "mailed", "new")
+    there("DECRBY", "stock", 3)
+    there("JSON.MERGE", "profile", "$", '{"b":2}')
+    there("SET", "login", "won")
+    cluster.network.heal(reset=False)
+    until(lambda: all(map(check, cluster.regions)), "the races merge")
+    listing = "conflicts", "list", "--rule=lww", "--limit=10000", "--output=json"
+    lost = until(
+        lambda: [
+            each["id"]
+            for each in json.loads(cluster.must(*listing, at=FIRST_REGION))
+            if each["loser"]["value"] == {"text": "lost"} and each["key"].get("text", "").endswith("login")
+        ],
+        "the journal has the login",
+    )
+    cluster.must("conflicts", "restore", lost[0], at=FIRST_REGION)
+    if (found := (here("GET", "login"), here("TTL", "login") > 0)) != (b"lost", True):
+        run.report("a restored conflict keeps its TTL", FIRST_REGION, repr(found))
+    here("DEL", *KEYS)
+    until(lambda: not any(cluster.command(each, DATABASE, "EXISTS", *KEYS) for each in cluster.regions), "they go")
+    with fault:
+        run.load.advance()
