@@ -20,7 +20,7 @@ from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state
 from tests.support.native import keep_notes
 from tests.support.sampling import examples
-from tests.support.stores import exchange, join_state, send_changes, stream_changes
+from tests.support.stores import join_state, send_changes, stream_changes
 
 START_MS = 1_700_000_000_000
 
