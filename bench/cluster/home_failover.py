@@ -43,7 +43,7 @@ def longest_pause(node: Node, action: Callable[[], object]) -> float:
         connection, answered, running = client.client_id(), [time.perf_counter()], pool.submit(action)
         while True:
             is_over = running.done()
-            with suppress(redis.ResponseError):
+            with suppress(redis.ResponseError, redis.BusyLoadingError):
                 client.incr("probe")
                 answered.append(time.perf_counter())
                 if is_over:

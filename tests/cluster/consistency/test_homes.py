@@ -392,7 +392,7 @@ def test_a_region_is_drained_without_losing_a_write(regions: tuple[Region, Regio
             while not stop.is_set():
                 try:
                     written[key] = client.incr(key)
-                except redis.ResponseError as error:
+                except (redis.ResponseError, redis.BusyLoadingError) as error:
                     failures.append(str(error))
 
     def drain(to: str, *options: str, check: bool = True) -> tuple[int, str]:

@@ -211,7 +211,7 @@ def forwarded(connection: redis.Redis, *words: str) -> Any:
     """The reply, or None while the link to the holder is not up."""
     try:
         return connection.execute_command(*words)
-    except redis.ResponseError as error:
+    except (redis.ResponseError, redis.BusyLoadingError) as error:
         if "nothing was done" not in str(error):
             raise
         return None
@@ -265,7 +265,7 @@ def test_a_planned_move_loses_no_write_in_regions_of_three_nodes(tmp_path, opene
 
     def push(stop: threading.Event) -> None:
         for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
-            with suppress(redis.ResponseError):
+            with suppress(redis.ResponseError, redis.BusyLoadingError):
                 writer.rpush("numbers", number)
                 acknowledged.append(b"%d" % number)
 
