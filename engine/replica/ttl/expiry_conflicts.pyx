@@ -53,6 +53,7 @@ cdef int _queue_hidden_bound(ExpiryConflicts conflicts) noexcept with gil:
         repair.key = copied(conflicts.keys.loaded_key())
         return conflicts.queue_urgent(repair)
     except BaseException as error:
+        # Native callers take no exception.
         return conflicts.fail(error)
 
 
