@@ -3,7 +3,6 @@
 # These call each other on hot paths, where one extension lets the compiler inline.
 COMPILED_WITH = {
     "everwrite.types": "everwrite.keys",
-    "everwrite.server.commands.races": "everwrite.server.commands.resp",
     "everwrite.server.commands.types": "everwrite.server.commands.handlers",
 }
 

@@ -1,4 +1,4 @@
-"""Writes the notice with which the override of a lost write begins; see keys/races/override_races.pxd."""
+"""Writes the notice with which the override of a lost write begins; see keys/override_races.pxd."""
 
 from libc.stdint cimport uint64_t
 
@@ -6,7 +6,7 @@ from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.change cimport PART_SEEN
 from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.override_races cimport NOTICE_MARK, has_notice_mark
+from everwrite.keys.override_races cimport NOTICE_MARK, has_notice_mark
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport put_u8, put_u64, put_varint

@@ -257,7 +257,6 @@ cdef fixed_t decimal_sum(Slice base, const Row* rows, size_t size) noexcept nogi
 cdef Collection* head_collection(Head* head, int kind) noexcept nogil
 cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expiry isn't looked at
 cdef int64_t head_missed_deadline(const Head* head) noexcept nogil   # see `lifetimes.ttl_missed_by_delete`
-cdef Dot head_ttl_dot(const Head* head) noexcept nogil           # the update that has set or cleared it
 cdef int head_reserve_ttls(Head* head) noexcept nogil            # OK, ERR_MEMORY
 
 

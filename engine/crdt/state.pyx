@@ -542,11 +542,6 @@ cdef int64_t head_missed_deadline(const Head* head) noexcept nogil:
     return ttl_missed_by_delete(head).deadline
 
 
-cdef Dot head_ttl_dot(const Head* head) noexcept nogil:
-    cdef Dot written = head_write_dot(head)
-    return head.expiry_dot if head.has_expiry and dot_compare(head.expiry_dot, written) > 0 else written
-
-
 # ---- elements ----
 
 cdef void element_init(Element* element) noexcept nogil:

@@ -14,7 +14,7 @@ from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, IF_SET, TTL_EVICTED, Kind, Row, TtlWrite, element_has_increments, head_context, head_deadline,
-    head_evicted, head_expired, head_kind, head_live_kinds, head_string_live, row_live, rows_find,
+    head_evicted, head_expired, head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -26,7 +26,6 @@ from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.preloading cimport preload_merge
-from everwrite.keys.races.order_checks cimport EMPTIED_AT, EXPIRED_AT
 from everwrite.keys.ttl.lifetime_writes cimport record_creation, record_delete, record_restart, record_update
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.siblings cimport shows_siblings
@@ -245,11 +244,6 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
             status |= put_seen(&keys.delta, NULL, 0)    # the mark of an eviction: no extension restores the content
         if keys.expired:
             status |= _put_lifetime_floor(keys)
-        if anew and keys.assumptions is not None:
-            if keys.expired:
-                keys.assumptions.add(EXPIRED_AT, keys.loaded_key(), keys.clock.last)
-            if not (keys.expired and head_kind(&keys.head)):
-                keys.assumptions.add(EMPTIED_AT, keys.loaded_key(), keys.clock.last)
     if TRAITS[keep].type_kind != Kind.KIND_STRING and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(

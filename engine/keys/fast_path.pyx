@@ -18,8 +18,6 @@ from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.assumptions cimport ASSUMED_NX
-from everwrite.keys.races.race_checks cimport check_plain_races
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, load_u64, reader_left, reader_of, slice_of, store_u64,
@@ -199,11 +197,7 @@ cdef inline int _set_plain(Keyspace keys, Slice key, uint64_t key_hash, Slice va
         _stamp_plain(keys, &plain)
     elif plain.basis:
         return Status.WOULD_BLOCK
-    cdef Dot dot = _next_dot(keys)
-    status = _write_register(keys, &plain, dot, value, False)
-    if if_absent and status == 1 and keys.assumptions is not None:
-        keys.assumptions.add(ASSUMED_NX, key, dot.timestamp)
-    return status
+    return _write_register(keys, &plain, _next_dot(keys), value, False)
 
 
 cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil:
@@ -237,8 +231,6 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
         or plain.dot.timestamp != change.previous or dot_compare(plain.dot, part.over) != 0
     ):
         return Status.WOULD_BLOCK
-    if keys.assumptions is not None and part.flags == 0:
-        check_plain_races(keys, change)
     plain.basis = change.basis
     return _write_register(keys, &plain, change.dot, part.value, part.flags == REGISTER_TOMBSTONE)
 

@@ -24,7 +24,6 @@ from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.changes.change_log cimport ChangeLog
 from everwrite.keys.changes.key_changes cimport KeyChanges
 from everwrite.keys.error_state cimport ErrorState
-from everwrite.keys.races.assumptions cimport ASSUMED_POP, Assumptions
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
@@ -239,7 +238,6 @@ cdef class Keyspace:
     cdef Buffer defeated                # dots: origins that this merge defeats, and up to which update
     cdef char text[SHOWN_BYTES]         # a counter as decimal text
     cdef Notes notes                    # of what joins have discarded
-    cdef Assumptions assumptions        # None: races are not detected
     cdef OrderState order
     cdef SizeState sizes
     cdef FoldQueue unfolded
@@ -250,11 +248,6 @@ cdef class Keyspace:
     cdef Buffer head_changes            # of the open group, oldest first
     cdef bint head_change_lost          # for want of memory, so that the group cannot be undone
     cdef Counts counts
-
-    cdef inline void assume_pop(self, Slice key) noexcept nogil:
-        """Note that a command has just popped from a key."""
-        if self.assumptions is not None:
-            self.assumptions.add(ASSUMED_POP, key, self.clock.last)
 
     cdef inline void lock(self) noexcept nogil:
         """Take the lock. A caller that has the GIL releases it while it waits."""

@@ -15,18 +15,17 @@ from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_re
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Head, Lifetimes,
-    Replacement, Row, Sum, TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context,
-    head_count, head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot,
-    put_expiry_key, reset_row,
+    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Lifetimes, Replacement, Row, Sum,
+    TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
+    head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key, reset_row,
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
-from everwrite.crdt.ttl.implied_ttls cimport live_set_dot, record_implied_ttls
+from everwrite.crdt.ttl.implied_ttls cimport record_implied_ttls
 from everwrite.crdt.ttl.lifetimes cimport (
     add_ttl_write, collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
     newest_ttl_write, no_ttl_write, start_lifetimes,
 )
-from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes, ttl_setter
+from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.conflicts cimport (
@@ -43,9 +42,7 @@ from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.packing cimport choose_packing, fill_pack, own_pack
-from everwrite.keys.races.order_checks cimport check_element_order, check_order
-from everwrite.keys.races.override_races cimport check_overridden_state, check_override_notice
-from everwrite.keys.races.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
+from everwrite.keys.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.sizes cimport describe_head
 from everwrite.keys.ttl.ended_states cimport follow_ends_apart, has_ends_apart, list_ends_apart
@@ -166,20 +163,10 @@ cdef bint merge_may_read(Keyspace keys, const Change* change) noexcept nogil:
     return False
 
 
-cdef inline Dot _ttl_command(const Head* head) noexcept nogil:
-    """The write that has given the key its TTL, for race reports. A plain SET counts as none."""
-    if head.ttl_count:
-        return ttl_setter(head)
-    if head.has_expiry and head.deadline == 0 and dot_compare(head.expiry_dot, live_set_dot(head)) <= 0:
-        return Dot(0, 0)
-    return head.expiry_dot
-
-
 cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     """state' = join(state, change), for the loaded key. An error leaves it half merged."""
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
-    cdef Dot ttl_before = _ttl_command(&keys.head)
     cdef int64_t field_deadline_before = keys.head.field_deadline
     cdef int alive_before = kinds_alive(&keys.head)
     cdef bint known, evicted = head_evicted(&keys.head)
@@ -238,10 +225,6 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         note_expiry_times(keys, noted, change, deadline_before)
     if keys.key.data[0] == SPACE_USER:
         keys.user_change_count += 1
-        if keys.assumptions is not None and not change.flags & CHANGE_FULL_STATE:
-            check_races(keys, change)
-            if change.dot.origin != keys.own_origin:
-                check_order(keys, change, TtlWrite(ttl_before, deadline_before, 0), kind_before != 0)
         if keys.changes.consumers != NULL:
             _record_merge(keys, change, kind_before != 0, deadline_before)
         if deadline_before and kind_before and not evicted:
@@ -317,8 +300,6 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             else:
                 if keys.large.size and change.body.data == keys.delta.data:
                     part.value = keys.large
-                if not own and keys.assumptions is not None and not part.flags:
-                    check_nx_race(keys, change.dot, part.over)
                 stood = written_in(&keys.head)
                 came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
                 status = join_register(
@@ -388,7 +369,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
 cdef int _fill_new_pack(Keyspace keys, const Change* change, const uint8_t* first, Reader* parts) noexcept nogil:
     """`fill_pack` with the parts from `first` on. 1: `parts` stands behind those that are merged; 0: none is."""
     cdef Reader r = Reader(first, parts.end, False)
-    if is_defeated(&keys.head, change) or (keys.assumptions is not None and change.dot.origin != keys.own_origin):
+    if is_defeated(&keys.head, change):
         return 0
     cdef int count = fill_pack(keys, change.dot, &r)
     if count > 0:
@@ -513,9 +494,6 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     status = keys.load_element(part.kind, part.name)
     if status < 0:
         return status
-    if keys.assumptions is not None and change.dot.origin != keys.own_origin:
-        check_element_race(keys, change, part)
-        check_element_order(keys, change, part)
     status = merge_element(keys, part.kind, status == 1, seen)
     if status == Status.OK and keys.element.size == 0:
         status = (<DataType>DATA_TYPES[part.kind]).after_removal(keys, part.name)
@@ -540,8 +518,6 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
     if status < 0:
         return status
-    if keys.assumptions is not None:
-        check_state_races(keys)
     elements = slice_of(r.at, reader_left(&r))
     for i in range(keys.theirs.size):
         # Whoever lets a state in has checked the drift. After a restart, too, what is written next must be newer.

@@ -56,13 +56,6 @@ cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil:
     return Status.ERR_MISSED if reads else min(status, 0)
 
 
-cdef int _merge_without_races(Keyspace keys, const Change* change) noexcept with gil:
-    assumptions, keys.assumptions = keys.assumptions, None
-    cdef int status = try_merge(keys, change)
-    keys.assumptions = assumptions
-    return status
-
-
 cdef int rehearse_merge(Keyspace keys, const Change* change) noexcept nogil:
     # No rollback reaches these. The change has not passed the check of its clock yet, and may never be applied.
     cdef uint64_t clock = keys.clock.last, bytes_put = keys.lsm.bytes_put
@@ -71,7 +64,7 @@ cdef int rehearse_merge(Keyspace keys, const Change* change) noexcept nogil:
     if atomic_begin(keys) < 0:
         return Status.OK
     keys.notes.wanted = False
-    status = try_merge(keys, change) if keys.assumptions is None else _merge_without_races(keys, change)
+    status = try_merge(keys, change)
     keys.clock.last, keys.lsm.bytes_put, keys.lsm.format_version = clock, bytes_put, format_version
     keys.notes.wanted = notes
     return atomic_rollback(keys) or status

@@ -19,8 +19,6 @@ from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport merge_element
 from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.assumptions cimport key_cell
-from everwrite.keys.races.order_checks cimport EFFECT_OUTSIDE, depend_on, effect_bit
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.bit_writes cimport show_with_bits, size_with_bits
 from everwrite.types.strings.siblings cimport acts_as_string
@@ -142,15 +140,7 @@ cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept n
         status |= put_replacement(&keys.delta, keys.head.replacement.dot, after)
     if status == Status.OK and deadline_ms:
         status = put_expiry(&keys.delta, deadline_ms)
-    status = status or delta_end(keys)
-    if status == Status.OK:
-        _depend_on_outside(keys, key)
-    return status
-
-
-cdef void _depend_on_outside(Keyspace keys, Slice key) noexcept nogil:
-    if keys.assumptions is not None:
-        depend_on(keys, key_cell(key), key_cell(key), effect_bit(EFFECT_OUTSIDE), keys.clock.last)
+    return status or delta_end(keys)
 
 
 cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after) noexcept nogil:
@@ -174,7 +164,6 @@ cdef int _write_string_whole(Keyspace keys, Slice key) noexcept nogil:
     cdef Slice value
     if head_count(&keys.head, Kind.KIND_BITS):
         if size_with_bits(keys, keys.head.value) > REFILLED_BITMAP_BYTES_MAX:
-            _depend_on_outside(keys, key)
             return Status.OK
     elif own == NULL or not row_live(own):
         return Status.OK

@@ -336,7 +336,7 @@ class Node:
             self.scattering.scatter.list_here, self.scattering.sweeps, self.search,
             self.redis.access, self.messaging.pubsub, self.web.backups, self._auto_join,
             self.web.monitor, self.web.margins, self.web.big_keys, self.web.address_lookup, self.web.history,
-            self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
+            self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
             *self.web.transfers.runners,
             self.core.healer, self.web.scrubber, self.web.repairs, conflicts.lost_overrides, failover.full_disks,
             failover.witness,

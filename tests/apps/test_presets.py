@@ -79,8 +79,6 @@ class Site:
 def site(tmp_path):
     with running_lab(tmp_path) as lab:
         yield Site(lab, tmp_path)
-        status = json.loads(http_get(lab.port(REGIONS[0], "http"), "/v1/cluster")[1])
-        assert [race for node in status["nodes"] for race in node["unsafe_sharing"]] == []
 
 
 @pytest.mark.parametrize("library", ["celery", "bullmq", "rq", "sidekiq"])

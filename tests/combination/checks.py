@@ -192,7 +192,7 @@ def final_backup(run, rng):
 
 
 def _is_clean(cluster):
-    ignored = [f"--ignore={check}" for check in ("errors", "disk", "memory", "sharing", "load")]
+    ignored = [f"--ignore={check}" for check in ("errors", "disk", "memory", "load")]
     status, said = cluster.tool("status", "--strict", "--wait=4s", *ignored, at=cluster.first_up())
     if "--force`" in said:
         raise Stuck(f"the status asks for a forced repair: {said[-400:]}")

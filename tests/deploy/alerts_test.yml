@@ -91,8 +91,6 @@ tests:
       - {series: 'everwrite_backup_timestamp_seconds{job="good"}', values: 0+60x400}
       - {series: 'everwrite_configuration_changeable{job="stuck"}', values: 0+0x400}
       - {series: 'everwrite_configuration_changeable{job="good"}', values: 1+0x400}
-      - {series: 'everwrite_unsafe_sharing{job="shared"}', values: 1+0x400}
-      - {series: 'everwrite_unsafe_sharing{job="good"}', values: 0+0x400}
       - {series: 'everwrite_problem{job="busy",problem="cpu"}', values: 1+0x400}
       - {series: 'everwrite_problem{job="good",problem="cpu"}', values: 0+0x400}
       - {series: 'everwrite_lost_keys{job="lost"}', values: 3+0x400}
@@ -104,6 +102,5 @@ tests:
           - {labels: '{job="old",alertname="EverwriteBackupOld"}', value: 1}
           - {labels: '{job="never",alertname="EverwriteBackupMissing"}', value: 1}
           - {labels: '{job="stuck",alertname="EverwriteConfigurationStuck"}', value: 1}
-          - {labels: '{job="shared",alertname="EverwriteUnsafeSharing"}', value: 1}
           - {labels: '{job="busy",alertname="EverwriteCpuSaturated"}', value: 1}
           - {labels: '{job="lost",alertname="EverwriteWritesLost"}', value: 1}

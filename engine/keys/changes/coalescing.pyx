@@ -43,7 +43,7 @@ cdef int coalesce_delta(Keyspace keys, Change* change) noexcept nogil:
 
 
 cdef int _coalescing_shape(const Change* change) noexcept nogil:
-    """The kind that all parts write, its negative if all remove, or 0. Race checks rely on a change not doing both."""
+    """The kind that all parts write, its negative if all remove, or 0."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     cdef int shape = 0, found

@@ -23,7 +23,7 @@ from everwrite.crdt.ttl.ttl_writes cimport add_reset_context, add_unseen_ttl, ad
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.elements cimport encode_elements
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.override_races cimport has_notice_mark
+from everwrite.keys.override_races cimport has_notice_mark
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of,

@@ -8,11 +8,9 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.state cimport (
-    SPACE_USER, TTL_EVICTED, Head, Lifetimes, TtlWrite, head_clear, head_context, head_expired, head_write_dot,
-)
+from everwrite.crdt.state cimport SPACE_USER, TTL_EVICTED, Head, Lifetimes, head_clear, head_context, head_expired
 from everwrite.crdt.ttl.lifetimes cimport (
-    LifetimeEnd, explicit_ttl, head_lifetimes, lifetimes_decode, newest_reset, newest_ttl_write, next_lifetime_end,
+    LifetimeEnd, explicit_ttl, head_lifetimes, lifetimes_decode, newest_reset, next_lifetime_end,
 )
 from everwrite.keys.deltas cimport takes_updates
 from everwrite.keys.keyspace cimport Keyspace
@@ -35,7 +33,6 @@ from everwrite.util.status cimport Status
 cdef struct BeforeMerge:
     # What the rules compare with the loaded key after a merge.
     Standing own
-    TtlWrite held           # as in `SurvivorsTtl`
     Dot dropped             # these three as in the lifetime record
     Dot restart
     Dot repair
@@ -113,11 +110,7 @@ cdef int _keep_overwritten_ttl(Keyspace keys, const Change* change) noexcept nog
 
 cdef void _note_before(Keyspace keys, BeforeMerge* before) noexcept nogil:
     cdef const Head* head = &keys.head
-    before.held, before.own = explicit_ttl(head), standing_of(keys)
-    # A delete that follows another store's SET may leave no trace of it, so the updates before it keep their TTL.
-    if head.has_register and not head.tombstone and before.own.updated < head_write_dot(head).timestamp:
-        if dot_compare(newest_ttl_write(head).dot, head_write_dot(head)) < 0:
-            before.held = newest_ttl_write(head)
+    before.own = standing_of(keys)
     before.unseen, before.replacement, before.register = _unseen_checksum(head), head.replacement.dot, head.dot
     before.dropped = before.restart = before.repair = Dot(0, 0)
     if head.has_lifetimes:
@@ -195,7 +188,7 @@ cdef int _queue_after_merge(
         checked(keys, keys.load(SPACE_USER, bytes_slice(key)))
         if _needs_ttl_repair(keys, before):
             repair = SurvivorsTtl()
-            repair.key, repair.held = key, before.held
+            repair.key = key
             conflicts.queue_urgent(repair)
         writer = _writer_of(keys, change) if _starts_lapse(keys, change, before) else 0
         follow_lapse(conflicts, &before.own, writer, previous, state)

@@ -67,7 +67,6 @@ class StatePlan:
     removals: list[Path] = field(default_factory=list)
     moves: dict[Path, tuple[Path, bytes]] = field(default_factory=dict)  # by target, the source and its value
     causes: set[Dot] = field(default_factory=set)
-    inexact: bool = False
 
     def make(self) -> None:
         """Raises ValueError for a step that is no position."""
@@ -95,7 +94,6 @@ class StatePlan:
             self.causes |= fresh[new]
             if not left[old]:
                 continue
-            self.inexact = True
             self.causes |= _dots_of(left[old])
             is_twin = bool(ours) and is_renumbered(old)
             # All replicas keep the same one of two renumbered copies.
@@ -133,7 +131,6 @@ class StatePlan:
             if any(self.is_own(origin) for origin, _ in entry.dots):
                 self.moves[*array, b"[" + new, *below] = (*array, b"[" + old, *below), entry.value
                 self._remove(array, old, {below: entry})
-                self.inexact = True
 
     def _remove(self, array: Path, position: bytes, copy: Copy) -> None:
         self.removals += [(*array, b"[" + position, *below) for below in copy]

@@ -17,7 +17,6 @@ from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.assumptions cimport ASSUMED_UPDATE
 from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, copied, is_own
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_left, reader_of
@@ -157,8 +156,8 @@ cdef class Renumbering:
                 found[path] = element.value, element.dots.difference(self.removed.get(path, ()))
         return found
 
-    cdef bint plan(self, Keyspace keys, MovedItems repair) except -1:
-        """Fill in the repair. Returns whether its result may fit no serial order."""
+    cdef void plan(self, Keyspace keys, MovedItems repair):
+        """Fill in the repair."""
         cdef DataType data_type = <DataType>DATA_TYPES[self.kind]
         depth, targets = len(self.array), {identity_of(new): new for new in self.moves.values()}
         held = self.held(keys)
@@ -170,7 +169,7 @@ cdef class Renumbering:
             # Replicas could choose different positions, so only the store that has inserted the item moves it.
             if is_own(keys, inserted_by(old)[0]):
                 moves[old] = new
-        kept, inexact = set(), False
+        kept = set()
         for path, (value, unseen) in held.items():
             if (position := moves.get(path[depth][1:])) is None:
                 continue
@@ -182,21 +181,19 @@ cdef class Renumbering:
                 continue
             if self.written.get(_path_identity(path)) != (home, value):
                 # Another replica's copy could undo what the author has done since its own repair.
-                inexact = True
                 if not any([is_own(keys, origin) for origin, _ in unseen]):
                     continue
                 repair.writes[data_type.name_of(home)] = value
             repair.removals.append(data_type.name_of(path))
         repair.removals += [data_type.name_of(path) for path, _ in self.written.values() if path not in kept]
-        return inexact or bool(twins and repair.removals)
 
 
 cdef inline bint _is_unseen(Keyspace keys, Dot dot) noexcept:
     return keys.key_context(dot.origin) < dot.timestamp
 
 
-cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repair):
-    """Fill in the repair. If its result may fit no serial order, returns an origin that has caused that."""
+cdef void _plan_for_state(Keyspace keys, const Change* change, MovedItems repair):
+    """Fill in the repair."""
     cdef Reader ahead, r = reader_of(change.parts)
     cdef const Head* head = &keys.theirs
     cdef Part part
@@ -204,21 +201,21 @@ cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repa
     checked(keys, head_decode(&keys.theirs, part.value))
     context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
     if not context or merge(context, head_context_dict(head)) == context:
-        return None     # nothing is concurrent
+        return     # nothing is concurrent
     # Without such a name nothing is copied, however large the state is.
     ahead = r
     while part_next(&ahead, &part) == 1:
         if _may_be_moved(&part) and RENUMBERED_MARK in copied(part.name):
             break
     else:
-        return None
+        return
     entries = []
     while part_next(&r, &part) == 1:
         if _may_be_moved(&part) and part.kind == (repair.kind or part.kind):
             repair.kind = part.kind
             entries.append((copied(part.name), copied(part.value)))
     if not any([RENUMBERED_MARK in name for name, _ in entries]):
-        return None
+        return
     mine = Side(_live_elements(keys, repair.kind, entries_of(keys, repair.kind)), context)
     theirs = Side(_live_elements(keys, repair.kind, entries), head_context_dict(head))
     deletes = []
@@ -236,23 +233,18 @@ cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repa
     for target, (source, value) in plan.moves.items():
         name = (<DataType>DATA_TYPES[repair.kind]).name_of(target)
         repair.writes[name], repair.sources[name] = value, (<DataType>DATA_TYPES[repair.kind]).name_of(source)
-    return min(mine.unseen(plan.causes), default=(None,))[0] if plan.inexact else None
 
 
 cdef Repair renumbering_repair(Keyspace keys, const Change* change):
     cdef Renumbering renumbering = Renumbering()
     cdef MovedItems repair = MovedItems()
-    repair.key, repair.removals, repair.writes, repair.sources, rival = copied(keys.loaded_key()), [], {}, {}, None
+    repair.key, repair.removals, repair.writes, repair.sources = copied(keys.loaded_key()), [], {}, {}
     try:
         if change.flags & CHANGE_FULL_STATE:
-            rival = _plan_for_state(keys, change, repair)
+            _plan_for_state(keys, change, repair)
         elif renumbering.read(change):
             repair.kind, repair.causes = renumbering.kind, {(change.dot.origin, change.dot.timestamp)}
-            if renumbering.plan(keys, repair):
-                rival = change.dot.origin
+            renumbering.plan(keys, repair)
     except ValueError:
         return None     # a step that is no position, which no renumbering writes
-    if rival is not None and keys.assumptions is not None:
-        # Of two copies the last one wins, and the items that only one renumbering has moved may be out of order.
-        keys.assumptions.report(ASSUMED_UPDATE, keys.loaded_key(), rival)
     return repair if repair.removals else None

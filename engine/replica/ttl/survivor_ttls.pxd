@@ -8,13 +8,11 @@ Thread safety: needs the lock. The key is loaded.
 """
 
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport TtlWrite
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.ttl.expiry_repairs cimport Repair
 
 
 cdef class SurvivorsTtl(Repair):
-    cdef TtlWrite held           # the write that this store's updates had before the merge, for the report of a race
     # The search for survivors reads one page of a large key in each step.
     cdef Dot searched            # the reset whose survivors it looks for
     cdef dict positions          # by kind, the next name; None: that collection has been read

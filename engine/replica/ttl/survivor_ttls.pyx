@@ -15,10 +15,8 @@ from everwrite.crdt.ttl.lifetimes cimport (
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.assumptions cimport ASSUMED_TTL
-from everwrite.keys.races.order_checks cimport note_ttl_repair
 from everwrite.keys.ttl.lifetime_writes cimport record_ttl_repair
-from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, is_own, page_of_entries, shows_survivors
+from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, is_own, page_of_entries
 from everwrite.util.arguments cimport bytes_slice
 
 
@@ -37,14 +35,9 @@ cdef class SurvivorsTtl(Repair):
         cdef Deadlines choices
         if not _find_deadlines(keys, &choices):
             return 0
-        cdef int64_t shown = head_deadline(&keys.head) if is_repaired(&keys.head) else self.held.deadline
-        if self.held.dot.timestamp and choices.of_survivors != shown:
-            _report_overwritten_ttl(keys, self.key, self.held.dot)
-        self.held.dot.timestamp = 0
         cdef int64_t wanted = _wanted_deadline(self, keys, &choices)
         if self.is_unfinished or wanted == head_deadline(&keys.head):
             return 0
-        note_ttl_repair(keys)
         checked(keys, delta_begin(keys) or put_expiry(&keys.delta, wanted))
         checked(keys, record_ttl_repair(keys))
         return 1 + checked(keys, delta_end(keys))
@@ -141,15 +134,3 @@ def _next_live_writes(Keyspace keys, dict positions):
             checked(keys, element_decode(&keys.their_element, bytes_slice(stored)))
             yield from [(element.dots[i].dot.origin, element.dots[i].dot.timestamp) for i in range(element.size)]
             yield from _live_increments(element.rows, element.row_count)
-
-
-cdef int _report_overwritten_ttl(Keyspace keys, bytes key, Dot held) except -1:
-    """Increments that survive a SET get its TTL, which is a race. The delete before the SET hides that from a merge."""
-    cdef Dot written = keys.head.dot
-    if keys.assumptions is None or not keys.head.has_register or keys.head.tombstone:
-        return 0
-    if dot_compare(written, held) > 0 and not is_own(keys, written.origin):
-        if shows_survivors(keys, held):
-            keys.assumptions.report(ASSUMED_TTL, bytes_slice(key), written.origin)
-        checked(keys, keys.begin(bytes_slice(key)))
-    return 0

@@ -102,8 +102,6 @@ cdef int record_stage(
     ConsumerGroup* group, uint8_t tag, Slice rest, int64_t first, int64_t second, Slice tail
 ) noexcept nogil
 cdef int record_stage_empty(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil
-# A part that only names the record, so that other regions can find a race.
-cdef int record_stage_mention(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil
 cdef int record_stage_removal(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil
 cdef int group_has_acknowledgements(Keyspace keys, ConsumerGroup* group) noexcept nogil  # 1 or 0
 

@@ -104,7 +104,6 @@ cdef int records_count(
 cdef enum StagedAction:
     STAGED_REMOVAL
     STAGED_WRITE
-    STAGED_MENTION
 
 
 cdef int _stage_name(ConsumerGroup* group, uint8_t tag, Slice rest, uint8_t action) noexcept nogil:
@@ -130,10 +129,6 @@ cdef int record_stage(
 
 cdef int record_stage_empty(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil:
     return _stage_name(group, tag, rest, STAGED_WRITE) or put_varint(&group.staged, 0)
-
-
-cdef int record_stage_mention(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil:
-    return _stage_name(group, tag, rest, STAGED_MENTION)
 
 
 cdef int record_stage_removal(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil:
@@ -373,11 +368,7 @@ cdef int group_save(Keyspace keys, ConsumerGroup* group) noexcept nogil:
         tag = get_u8(&r)
         rest = get_slice(&r)
         action = get_u8(&r)
-        if action == STAGED_MENTION:
-            status = min(record_load(keys, group, tag, rest), 0)
-            if status == Status.OK and group.record.size <= <size_t>MAX_KEY:
-                status = put_element(keys, KIND_STREAM, buffer_slice(&group.record), 0, empty_slice(), 0, False)
-        elif action == STAGED_WRITE:
+        if action == STAGED_WRITE:
             value = get_slice(&r)
             status = _put_record(keys, group, tag, rest, &value)
         else:

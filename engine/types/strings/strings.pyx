@@ -7,7 +7,6 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
-from everwrite.keys.races.assumptions cimport ASSUMED_NX, key_cell
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.types.strings.bit_writes cimport op_fold_bits
 from everwrite.keys.delete_wins cimport has_shared_sketch
@@ -17,7 +16,6 @@ from everwrite.keys.deltas cimport (
 )
 from everwrite.keys.fast_path cimport get_short, increment_quick, set_absent_quick, set_quick
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
-from everwrite.keys.races.order_checks cimport EFFECT_REMOVE, EFFECT_TTL, depend_on, effect_bit
 from everwrite.types.strings.siblings cimport one_sibling, op_sibling_write
 from everwrite.storage.memtable cimport LARGE_VALUE
 from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, put_u8, slice_of
@@ -110,8 +108,6 @@ cdef int _set_by_delta(
         status = put_expiry(&keys.delta, deadline_ms)
     if status == Status.OK:
         status = delta_end(keys)
-    if status >= 0 and flags & SetFlag.SET_NX and keys.assumptions is not None:
-        keys.assumptions.add(ASSUMED_NX, key, keys.head.dot.timestamp)
     return status if status < 0 else 1
 
 
@@ -119,7 +115,6 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
     cdef Slice value
     cdef uint8_t number[24]
     cdef int64_t current = 0
-    cdef uint64_t cell
     cdef bint alone = not keys.log.grouping
     cdef int status = _increment(keys, key, amount, result)
     if status != Status.ERR_WRONG_TYPE or not keys.has_policies or keys.begin(key) != Kind.KIND_MULTI:
@@ -136,9 +131,6 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
     status = atomic_begin(keys) if alone else Status.OK
     if status >= 0:
         status = set_register(keys, key, value)
-    if status >= 0 and keys.assumptions is not None:
-        cell = key_cell(key)
-        depend_on(keys, cell, cell, effect_bit(EFFECT_REMOVE) | effect_bit(EFFECT_TTL), keys.clock.last)
     if status >= 0:
         status = _increment(keys, key, amount, result)
     return atomic_finish(keys, status) if alone else status

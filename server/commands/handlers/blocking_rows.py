@@ -3,8 +3,6 @@
 from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.events import first_pop_events
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_count, key_range
-from everwrite.server.commands.races import rules
-from everwrite.server.commands.races.rules import Assumption, Dependency
 from everwrite.server.commands.types.lists.rows import item_move_events
 
 _RUN = Native("blocking_commands")
@@ -14,34 +12,29 @@ _MOVE = (key(1, "RW access delete"), key(2, "RW insert"))
 
 ROWS: tuple[Row, ...] = (
     Row("blpop", -3, "write blocking", "@list", "2.0.0", "Pop the first item of a list, waiting for one",
-        syntax="key... timeout", keys=_FIRST_OF, run=_RUN, merge=merges.POPS, event=first_pop_events,
-        depends=(Dependency("head insert remove"), *rules.POPS)),
+        syntax="key... timeout", keys=_FIRST_OF, run=_RUN, merge=merges.POPS, event=first_pop_events),
     Row("brpop", -3, "write blocking", "@list", "2.0.0", "Pop the last item of a list, waiting for one",
-        syntax="key... timeout", keys=_FIRST_OF, run=_RUN, merge=merges.POPS, event=first_pop_events,
-        depends=(Dependency("tail insert remove"), *rules.POPS)),
+        syntax="key... timeout", keys=_FIRST_OF, run=_RUN, merge=merges.POPS, event=first_pop_events),
     Row("blmove", 6, "write denyoom blocking atomic", "@list", "6.2.0",
         "Pop an item from one list and push it to another, waiting for one",
         syntax="source destination (LEFT|RIGHT) (LEFT|RIGHT) timeout", keys=_MOVE, run=_RUN, merge=merges.MOVES_ELEMENT,
-        event=item_move_events, assumes=(Assumption("revive", "first key"),),
-        depends=(Dependency("remove"), *rules.POPS)),
+        event=item_move_events),
     Row("brpoplpush", 4, "write denyoom blocking atomic", "@list", "2.2.0",
         "Move the last item of one list to the front of another, waiting for one (use BLMOVE)",
-        syntax="source destination timeout", keys=_MOVE, run=_RUN, merge=merges.MOVES_ELEMENT, event=item_move_events,
-        assumes=(Assumption("revive", "first key"),),
-        depends=(Dependency("tail insert remove", "first key"), rules.SHOWS)),
+        syntax="source destination timeout", keys=_MOVE, run=_RUN, merge=merges.MOVES_ELEMENT, event=item_move_events),
     Row("blmpop", -5, "write blocking", "@list", "7.0.0", "Pop items from the first non-empty list, waiting for one",
         syntax="timeout numkeys key... (LEFT|RIGHT) [COUNT count]", keys=_COUNTED, run=_RUN, merge=merges.POPS,
-        event=first_pop_events, depends=(Dependency("remove"), *rules.POPS)),
+        event=first_pop_events),
     Row("bzpopmin", -3, "write blocking fast", "@sortedset", "5.0.0",
         "Pop the member with the lowest score, waiting for one", syntax="key... timeout", keys=_FIRST_OF, run=_RUN,
-        merge=merges.POPS, event=first_pop_events, depends=(Dependency("remove rescore", "lowest"), rules.SHOWS)),
+        merge=merges.POPS, event=first_pop_events),
     Row("bzpopmax", -3, "write blocking fast", "@sortedset", "5.0.0",
         "Pop the member with the highest score, waiting for one", syntax="key... timeout", keys=_FIRST_OF, run=_RUN,
-        merge=merges.POPS, event=first_pop_events, depends=(Dependency("remove rescore", "highest"), rules.SHOWS)),
+        merge=merges.POPS, event=first_pop_events),
     Row("bzmpop", -5, "write blocking", "@sortedset", "7.0.0",
         "Pop members from the first non-empty sorted set, waiting for one",
         syntax="timeout numkeys key... (MIN|MAX) [COUNT count]", keys=_COUNTED, run=_RUN, merge=merges.POPS,
-        event=first_pop_events, depends=(rules.ANY, rules.SHOWS)),
+        event=first_pop_events),
     Row("client|unblock", -3, "admin noscript loading stale", "@connection", "5.0.0",
         "End the blocking command of a client of this node", syntax="client-id [TIMEOUT|ERROR]",
         differs="Does not end a WAIT."),

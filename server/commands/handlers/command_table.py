@@ -10,7 +10,6 @@ from typing import Final
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers import store_calls
 from everwrite.server.commands.handlers.rows import Native, Row
-from everwrite.server.commands.races import assuming, depending
 from everwrite.server.commands.resp import dispatch
 
 __all__ = [
@@ -96,8 +95,6 @@ def _load() -> dict[Row, str]:
     flags = {row.name: row.flags for row in groups}
     for row in groups:
         index = dispatch.define(row, {*row.flags, *flags.get(row.name.partition("|")[0], ())}, _handler_of(row))
-        assuming.define_assumptions(index, row)
-        depending.define_dependencies(index, row)
         if callable(row.run):
             store_calls.HANDLERS[index] = row.run
     return groups

@@ -18,7 +18,7 @@ from everwrite.keys.scans cimport Elements, elements_close, elements_next, eleme
 from everwrite.keys.sizes cimport head_written_at
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
-from everwrite.server.commands.races.steps cimport StepFlag, note_deletion, step_flags
+from everwrite.server.commands.resp.steps cimport note_deletion, was_read
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
 from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES, MemoryLimits
 from everwrite.server.commands.resp.replies cimport (
@@ -71,7 +71,7 @@ cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil:
 
 
 cdef int delete_unseen(Store store, Call* call, Slice key) noexcept nogil:
-    if step_flags(key) & StepFlag.STEP_READ and not store.keyspace.delete_wins(key):
+    if was_read(key) and not store.keyspace.delete_wins(key):
         return 0    # as GETDEL, the poll leaves a value that has not arrived for the next one
     cdef NoopProbe probe = noop_probe(store.keyspace, call, key)
     cdef int status = op_delete_unseen(store.keyspace, key)

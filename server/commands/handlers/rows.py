@@ -9,7 +9,6 @@ if TYPE_CHECKING:
     from everwrite.server.commands.handlers.events import EventRule
     from everwrite.server.commands.handlers.merges import Merge
     from everwrite.server.commands.handlers.store_calls import StoreCall
-    from everwrite.server.commands.races.rules import Assumption, Dependency
 
 __all__ = ["TTL_OPTIONS", "KeySpec", "Native", "Row", "key", "key_after", "key_count", "key_range", "keys_after"]
 
@@ -127,9 +126,6 @@ class Row:
             None: the client's node answers, with the function that `Control.add` has registered for the name.
         shortcut: Runs in place of a Python handler, and calls `run_python` for all but the common forms.
         merge: What concurrent writes in different regions give. Required for writes; see `merges.py`.
-        assumes: What its result relies on, which another region's write could falsify; see `races/rules.py`.
-        depends: The changes by other regions that would have altered its result; see `races/rules.py`.
-        count_use: How it shows that a client acts on a count: it `poll`s a queue, `push`es to one, or writes (`act`).
         differs: How the command deliberately differs from Redis.
         split: How the replies combine if its keys may run at different nodes. None: they must run in one place.
         event: The name of its keyspace event, by default its own. Empty: it has none. A function returns the
@@ -152,9 +148,6 @@ class Row:
         run: Native | Callable[[StoreCall], object] | None = None,
         shortcut: Native | None = None,
         merge: Merge | None = None,
-        assumes: tuple[Assumption, ...] = (),
-        depends: tuple[Dependency, ...] = (),
-        count_use: Literal["", "poll", "push", "act"] = "",
         differs: str = "",
         split: Literal["in_order", "sum", "all_ok"] | None = None,
         event: str | EventRule | None = None,
@@ -171,9 +164,6 @@ class Row:
         self.run = run
         self.shortcut = shortcut
         self.merge = merge
-        self.assumes = assumes
-        self.depends = depends
-        self.count_use = count_use
         self.differs = differs
         self.split = split
         self.event = name.replace("|", "-") if event is None else event

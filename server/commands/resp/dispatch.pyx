@@ -11,16 +11,13 @@ from everwrite.crdt.key_map cimport KeyTable
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.races.assuming cimport run_assuming
 from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_error_about, reply_sent, reply_status, reply_wrong_arity,
 )
 from everwrite.server.commands.resp.resp cimport ReplyFailure, reply_error, reply_raw
-from everwrite.server.commands.races.steps cimport (
-    StepFlag, forget_undone_deletions, has_steps, mark_step, steps_begin, steps_end,
-)
+from everwrite.server.commands.resp.steps cimport forget_undone_deletions, has_steps, note_read, steps_begin, steps_end
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_reserve, put_bytes, slice_of, store_u64,
@@ -248,10 +245,7 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
         if not (_has_disk_fault(fault) or store.keyspace.lsm.cache.attempt.missed):
             store.log.guard.checks_local = command.creates
             may_miss = store.keyspace.lsm.cache.allow_misses(call.restarts and command.restarts)
-            if store.keyspace.assumptions is None:
-                command.run(store, call)
-            else:
-                run_assuming(store, command, call)
+            command.run(store, call)
             store.keyspace.lsm.cache.allow_misses(may_miss)
             store.log.guard.checks_local = checked
         if store.keyspace.lsm.cache.attempt.missed:
@@ -314,7 +308,7 @@ cdef void _note_step(Store store, const Command* command, const Call* call) noex
     forget_undone_deletions(store.keyspace)
     if command.family == Family.FAMILY_READ and not call.internal and arity_fits(command, call.count):
         while keys_next(&walk) and walk.position:
-            mark_step(walk.key, StepFlag.STEP_READ)
+            note_read(walk.key)
 
 
 cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) noexcept nogil:

@@ -55,7 +55,6 @@ __all__ = [
     "read_file",
     "regional_in",
     "regional_prefixes",
-    "shared_prefixes_in",
     "switched_on",
     "taken",
     "topology_in",
@@ -164,11 +163,6 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "a duration from 0 to 1d, such as 5s", _max_age, "0s",
         "maximum age of a cached reply to a read at the default level; 0: no caching",
     ),
-    ("buckets", "sharing"): _Kind(
-        "report, allow or strict", _word("report", "allow", "strict"), "report",
-        "`allow`: races between regions on these keys are not reported. `strict`: it is also a race when two regions "
-        "count the same key or member in the reply to DEL, ZREM, SADD and the like",
-    ),
     ("buckets", "scope"): _Kind(
         "global or regional", _word("global", "regional"), "global",
         "`regional`: each region has its own keys and channels with this prefix, in every database",
@@ -271,6 +265,11 @@ def is_setting(path: str) -> bool:
     return True
 
 
+def _is_retired(path: str) -> bool:
+    """Whether a stored setting is one of an earlier release, which no longer has an effect."""
+    return path.startswith("buckets.") and path.endswith(".sharing")
+
+
 def _kind_of(path: str) -> _Kind:
     """Raises ConfigError when there is no such setting."""
     section, _, rest = path.partition(".")
@@ -366,6 +365,8 @@ def nested(settings: Settings) -> dict[str, Any]:
     """Settings as tables within each other: what `flat` takes."""
     tables: dict[str, Any] = {}
     for path, value in sorted(settings.items()):
+        if _is_retired(path):
+            continue
         section, _, rest = path.partition(".")
         name, _, setting = rest.rpartition(".")
         table = tables.setdefault(section, {})
@@ -397,7 +398,7 @@ def check(settings: Settings, before: Settings, *, resolvers: Collection[str]) -
     """
     new = {path: value for path, value in settings.items() if path not in before or before[path] != value}
     for path, value in new.items():
-        if taken(path, value) != value:
+        if not _is_retired(path) and taken(path, value) != value:
             raise ConfigError(f"{path} = {value!r}: must be {_kind_of(path).allowed}")
     check_limits(settings)
     for number in range(1, DATABASES):
@@ -467,11 +468,6 @@ def max_ages_in(settings: Settings) -> dict[bytes, int]:
     """The ages that buckets allow for cached reads, in milliseconds, by prefix."""
     named = {prefix: bucket.get("max_age") for prefix, bucket in _buckets(settings).items()}
     return {prefix: parse_duration(age, "ms") for prefix, age in named.items() if isinstance(age, str)}
-
-
-def shared_prefixes_in(settings: Settings, sharing: str = "allow") -> tuple[bytes, ...]:
-    """The prefixes with this value of `sharing`."""
-    return tuple(prefix for prefix, bucket in _buckets(settings).items() if bucket.get("sharing") == sharing)
 
 
 def _buckets(settings: Settings) -> dict[bytes, dict[str, Value]]:

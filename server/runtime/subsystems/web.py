@@ -39,7 +39,6 @@ from everwrite.server.services.backup.capacity import Disk, disks_in
 from everwrite.server.services.backup.node_coverage import json_commands, node_coverage
 from everwrite.server.services.backup.source import BackupSource
 from everwrite.server.services.conflicts.lost_writes import LostWrites
-from everwrite.server.services.conflicts.unsafe_sharing import UnsafeSharing
 from everwrite.server.services.inspection.address_lookup import AddressLookup
 from everwrite.server.services.inspection.backup_records import BackupRecords
 from everwrite.server.services.inspection.big_keys import BigKeys
@@ -127,15 +126,6 @@ class Web:
         self.search, self.witness = search, failover.witness
         self.stranded = StrandedKeys(store, self.planner)
 
-        self.sharing = UnsafeSharing(
-            store,
-            place=(config.cluster, config.region),
-            settings=lambda: self.configuration.document.settings,
-            has_regions=lambda: bool(core.reachable()),
-            names=core.origin_names,
-            has_home=self.homes.table.has_single_writer,
-            alert=self._alert,
-        )
         self.lost_writes = LostWrites(self.journal, (config.cluster, config.region, config.node), self._alert)
         self.inspector: Inspector = Inspector(self)
         share_dry_runs(self)

@@ -274,17 +274,6 @@ def transfers(status: Any) -> Iterator[Finding]:
             yield Finding(cause, f"{advice}, or run `everwrite operations --cancel {each['id']}`", advisory=True)
 
 
-def sharing(status: Any) -> Iterator[Finding]:
-    """Races between regions, with the clients of their keys."""
-    found = list(described("unsafe_sharing")(status))
-    for each in found:
-        clients = [name for _, known in each_node(status, "racing_clients") for name in known.get(each.cause, ())]
-        each.cause += f". Clients of these keys: {', '.join(dict.fromkeys(clients))}" if clients else ""
-    if any(race["prefix"] for node in status["nodes"] for race in node.get("races", ())):
-        found[-1].cause += ". `everwrite preset races` prints a preset file that ends all reported races"
-    return iter(found)
-
-
 def backups(status: Any) -> Iterator[Finding]:
     """A backup that is missing, old or incomplete."""
     import msgspec  # too slow for --help

@@ -9,7 +9,6 @@ import msgspec
 
 from everwrite.server.common.placement.residency import Rules, recovery_lag
 from everwrite.server.common.settings.coverage import Gap
-from everwrite.server.common.settings.presets.remedies import Race
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, Release
 from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.control.witness.messages import WitnessView
@@ -159,9 +158,6 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     log_seconds_left: float | None = None  # as in `Backlog`, for the peer that is furthest behind or stops now
     configuration_problem: str = ""
     preset_problem: str = ""
-    unsafe_sharing: list[str] = []
-    races: list[Race] = []  # the same, for `everwrite preset races`
-    racing_clients: dict[str, list[str]] = {}  # by line of `unsafe_sharing`
     takeovers: list[str] = []
     failover_problems: list[str] = []
     lost_writes: list[str] = []

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 import msgspec
 import trio
 
-from everwrite.crdt.database_keys import database_number, database_of, database_prefix
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.common.placement.residency import recovery_lag
@@ -55,7 +54,6 @@ if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.rpc.remote import Remote
     from everwrite.server.services.conflicts.lost_writes import LostWrites
-    from everwrite.server.services.conflicts.unsafe_sharing import Sharing, UnsafeSharing
     from everwrite.server.services.inspection.margin_monitor import MarginMonitor
     from everwrite.server.services.inspection.monitor import Monitor
 
@@ -100,7 +98,6 @@ class InspectedNode(Protocol):
     stranded: StrandedKeys
     erasures: Erasures
     operations: Operations
-    sharing: UnsafeSharing
     lost_writes: LostWrites
     witness: WitnessAgent
 
@@ -146,15 +143,10 @@ class Inspector:
         self._routes: dict[str, tuple[str, ...]] = {}
         node.remote.servers[INSPECT] = self._serve
 
-    async def status(self, *, with_clients: bool = False) -> dict[str, Any]:
-        """The status of all regions, nodes and links. Health is as this node sees it.
-
-        Only `with_clients` does it name the clients of racing keys.
-        """
+    async def status(self) -> dict[str, Any]:
+        """The status of all regions, nodes and links. Health is as this node sees it."""
         await self._refresh(STATUS_SECONDS)
         status = self._summary(self._reports)
-        for node in () if with_clients else status["nodes"]:
-            node["racing_clients"] = {}
         problems = find_problems(status)
         return {
             **status,
@@ -461,9 +453,6 @@ class Inspector:
             log_seconds_left=self.log_seconds_left(),
             configuration_problem=node.configuration.problem(),
             preset_problem=node.presets.problem(),
-            unsafe_sharing=[str(each) for each in node.sharing.active()],
-            races=[each.race for each in node.sharing.active()],
-            racing_clients={str(each): self._clients_of(each) for each in node.sharing.active()},
             takeovers=node.standby.problems() + node.stranded.problems(),
             failover_problems=node.home_leases.problems() + node.move_sync.problems(),
             lost_writes=node.lost_writes.problems(),
@@ -483,17 +472,6 @@ class Inspector:
             witness=node.witness.view(),
             **self._placement(),
         )
-
-    def _clients_of(self, sharing: Sharing) -> list[str]:
-        """The clients that have recently used the keys of a race here."""
-
-        def accepts(stored: bytes) -> bool:
-            database = database_of(stored)
-            key = stored.removeprefix(database_prefix(database))
-            return database_number(database) == sharing.database and key.startswith(sharing.prefix.encode())
-
-        callers = self._node.monitor.key_clients.matching(accepts) if sharing.prefix else ()
-        return [str(each._replace(node=each.node or self._name)) for each in callers]
 
     def _placement(self) -> Mapping[str, Any]:
         """The fields of the report that come from the ring."""

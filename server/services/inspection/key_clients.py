@@ -1,4 +1,4 @@
-"""The clients of the keys that a node has sampled, for hot keys and for reports of races."""
+"""The clients of the keys that a node has sampled, for hot keys."""
 
 from __future__ import annotations
 
@@ -32,12 +32,9 @@ class KeyClients:
 
     def of_key(self, key: bytes) -> list[Caller]:
         """The most frequent clients of a stored key."""
-        return self.matching(key[:KEY_BYTES_KEPT].__eq__)
-
-    def matching(self, accepts: Callable[[bytes], object]) -> list[Caller]:
-        """The most frequent clients of the stored keys that a test accepts. It gets the beginning of long ones."""
-        counts = Counter[bytes]()
+        kept, counts = key[:KEY_BYTES_KEPT], Counter[bytes]()
         for window in self._windows:
-            for (key, caller), count in window:
-                counts[caller] += count if accepts(key) else 0
-        return [Caller.parse(caller) for caller, _ in (+counts).most_common(CLIENTS_MAX)]
+            for (sampled, caller), count in window:
+                if sampled == kept:
+                    counts[caller] += count
+        return [Caller.parse(caller) for caller, _ in counts.most_common(CLIENTS_MAX)]

@@ -190,15 +190,6 @@ PROBLEMS: Final = (
         ),), critical=True, in_cause=True,
     ),
     Problem(
-        "sharing", "sharing", cluster.sharing, "regions have raced on the same keys in the last 15 minutes",
-        "give the keys a home or a regional scope",
-        (Alert(
-            "UnsafeSharing", "", "max by (job, database, prefix, kind, setting) (everwrite_unsafe_sharing) == 1",
-            f"Regions of {_JOB} race on the keys {{{{ $labels.prefix }}}}* of database {{{{ $labels.database }}}} "
-            "({{ $labels.kind }}): set {{ $labels.setting }}.",
-        ),), in_cause=True,
-    ),
-    Problem(
         "backup", "backup", cluster.backups,
         "no backup within `backup_max_age_seconds` covers all keys; a new cluster has an hour for its first",
         "run `everwrite backup DEST`, or change backup_max_age_seconds",

@@ -25,7 +25,6 @@ from everwrite.server.services.web.transport.adapter import HttpStatistics
 
 if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
-    from everwrite.server.services.conflicts.unsafe_sharing import UnsafeSharing
     from everwrite.server.services.inspection.monitor import Monitor
     from everwrite.server.services.web.node import HttpNode
 
@@ -243,15 +242,6 @@ REGION_MISSED = _counter(
     "region_missed_writes", "Writes that were unreplicated when a region failed, and arrived later.", "region"
 )
 
-_SHARING_LABELS: Final = ("database", "prefix", "kind", "setting")
-UNSAFE_SHARING = _counter(
-    "unsafe_sharing_races",
-    "Writes of other regions that have raced with a command of this node, by kind of race.",
-    *_SHARING_LABELS,
-)
-UNSAFE_SHARING_ACTIVE = _gauge(
-    "unsafe_sharing", "1 if such a race happened in the last 15 minutes, and is not fixed or allowed.", *_SHARING_LABELS
-)
 CONFLICTS_KEPT = _counter(
     "conflicts_kept", "Conflicts that were written to the journal, by bucket (empty: none) and rule.", "bucket", "rule"
 )
@@ -482,8 +472,6 @@ FAMILIES: Final[tuple[Family, ...]] = (
     *STORE.values(),
     CONFLICTS,
     CONFLICTS_KEPT,
-    UNSAFE_SHARING,
-    UNSAFE_SHARING_ACTIVE,
     *REPLICATION.values(),
     REQUIRED,
     *LEADERSHIP.values(),
@@ -524,7 +512,6 @@ class _NodeCollector(Collector):
         missed = self.node.missed_writes()
         yield from _labelled(REGION_MISSED, (((name,), count) for name, count in missed.items()))
         yield from _labelled(CONFLICTS_KEPT, self.node.journal.kept.items())
-        yield from _sharing(self.node.sharing)
         yield from _http(self.node.http.statistics())
         refusals = self.node.coordination.refusals
         yield from _labelled(REFUSALS, (((code,), count) for code, count in refusals.items()))
@@ -613,13 +600,6 @@ def _plain(families: Mapping[str, Family], figures: Mapping[str, Any]) -> Iterat
     for name, family in families.items():
         if figures.get(name) is not None:
             yield from _labelled(family, [((), figures[name] * _SCALE.get(name, 1))])
-
-
-def _sharing(sharing: UnsafeSharing) -> Iterator[Metric]:
-    labels = {each: (str(each.database), each.prefix, each.kind, each.setting) for each in sharing.counts}
-    active = sharing.active()
-    yield from _labelled(UNSAFE_SHARING, ((labels[each], count) for each, count in sharing.counts.items()))
-    yield from _labelled(UNSAFE_SHARING_ACTIVE, ((labels[each], each in active) for each in labels))
 
 
 def _labelled(family: Family, samples: Iterable[tuple[tuple[str, ...], float]]) -> Iterator[Metric]:

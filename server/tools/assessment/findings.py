@@ -85,7 +85,7 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
                 yield Finding("command", "differs", shown, _LINK.sub(r"\1 (docs/reference/\2)", row.differs))
             if not (merge := row.merge):
                 continue
-            if merge.outcome is Outcome.RACE or any(each.kind == "id" for each in row.assumes):
+            if merge.outcome is Outcome.RACE or row.name in ("incr", "incrby", "hincrby"):
                 yield Finding("command", "race", shown, merge.text)
             elif options := " ".join(names for names, rule in merge.options if rule.outcome is Outcome.RACE):
                 yield Finding("command", "race", shown, f"Only with {options.replace(' ', ', ')}.")

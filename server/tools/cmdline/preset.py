@@ -156,34 +156,6 @@ def suggest(source: str, sample: int, own: tuple[str, ...], output: str, **files
         echo_line("no preset fits")
 
 
-@preset.command()
-@node_option
-def races(address: str) -> None:
-    """Print a preset file that ends the reported races.
-
-    Review it, and pass it to `everwrite preset apply`.
-    """
-    import msgspec
-
-    from everwrite.server.common.settings.presets.files import rules_as_toml
-    from everwrite.server.common.settings.presets.remedies import Race, draft, presets_for
-
-    nodes = call_node(address, "GET", "/v1/cluster")["nodes"]
-    found = sorted({race for node in nodes for race in msgspec.convert(node.get("races") or [], list[Race])})
-    for node in nodes:
-        if not node["reachable"]:
-            echo_line(f"LEFT OUT: node {node['node']} does not report", err=True)
-    for race in found:
-        if not race.prefix:
-            echo_line(f"LEFT OUT: races of the kind {race.kind} on keys without a common prefix", err=True)
-    for prefix, (library, command) in {(race.prefix, each): 0 for race in found for each in presets_for(race)}:
-        echo_line(f"# If {prefix} belongs to {library}, remove its rule and run `{command}`.")
-    if rules := draft(found):
-        click.echo(rules_as_toml(rules))
-    elif not found:
-        echo_line("no races are reported", err=True)
-
-
 @contextmanager
 def _naming_keeper() -> Iterator[None]:
     try:

@@ -45,30 +45,6 @@ def test_suggest_apply_and_import(tmp_path):
         assert (here.exists("celery", "emails"), there.exists("celery", "emails"), there.get(LOGIN)) == (2, 0, b"ada")
 
 
-@pytest.mark.soak
-def test_the_printed_preset_ends_the_reported_races(tmp_path):
-    with running_lab(tmp_path, regions=2) as lab:
-        clients, node = lab.clients(), f"--node={HOST}:{lab.port('us-east', 'http')}"
-
-        def tool(*arguments):
-            return everwrite(*arguments, node, cwd=tmp_path, check=False)
-
-        clients[0].rpush("jobs:mail", "job")
-        eventually(lambda: clients[1].exists("jobs:mail"))
-        lab.control("cut", *lab.regions)
-        for each in clients:
-            assert each.lpop("jobs:mail")
-            assert each.set("lock:1", "mine", nx=True)
-        lab.heal()
-        eventually(lambda: tool("status").stdout.count("unsafe sharing:") == 2)
-        assert "`everwrite preset races`" in tool("status").stdout
-        (tmp_path / "races.toml").write_text(tool("preset", "races").stdout)
-        applied = tool("preset", "apply", "races.toml", "--keeper=us-east").stdout
-        assert "+ buckets.jobs:.scope=regional" in applied
-        assert "+ the home of lock: is us-east" in applied
-        eventually(lambda: tool("preset", "races").stderr == "no races are reported\n")
-
-
 def test_a_node_applies_its_configured_presets(tmp_path):
     with running_node(tmp_path, "--presets=rq,limits-strict") as node:
 

@@ -9,7 +9,7 @@ from tests.support import ROOT
 RELEASED_ALERTS = (
     "NodeDown QuorumLost NoLeader RegionUnhealthy ReplicationLag WritesRefused ClockAhead ClockDrift WriteTimeouts "
     "Overloaded TooManyClients LeasesLost TombstonesRetained CertificateExpires ClientErrors DiskLow DiskFilling "
-    "MemoryHigh StorageDamaged BackupOld BackupMissing ConfigurationStuck WritesLost UnsafeSharing"
+    "MemoryHigh StorageDamaged BackupOld BackupMissing ConfigurationStuck WritesLost"
 )
 
 

@@ -137,22 +137,6 @@ def test_lag_from_a_full_receiver(site, impatient):
             site.stop("us-0")
 
 
-@pytest.mark.soak
-@clears("sharing")
-def test_a_race_names_its_clients(site):
-    site.build(*PAIR).links.cut(*PAIR)
-    with site["eu-0"].connect() as one, site["us-0"].connect() as other:
-        for peer in (one, other):
-            peer.ask("CLIENT", "SETNAME", "worker")
-            assert peer.ask("SET", "lock:1", "mine", "NX") == b"+OK\r\n"
-        for server in site.running.values():
-            server.call(server.node.web.monitor.sample)
-        site.links.heal()
-        site.wait_healthy()
-        client = f"127.0.0.1:{other.sock.getsockname()[1]} (name worker, user default, at us/us-0)"
-        site.solve("sharing", client, REGION="eu")
-
-
 @pytest.mark.slow
 @clears("missing-writes")
 def test_writes_that_no_log_brings(site, monkeypatch):

@@ -24,7 +24,6 @@ from everwrite.server.control.region_health.health import State
 from everwrite.server.control.region_health.plan import Action, Situation, plan
 from everwrite.server.requests.deferred.intake import Result
 from everwrite.server.requests.homes.moves import database_with
-from everwrite.server.services.conflicts.unsafe_sharing import Sharing
 from everwrite.server.services.inspection.cluster_status import Vitals
 from everwrite.server.services.web.metrics import SEARCH
 from everwrite.server.services.web.transport.adapter import HttpStatistics
@@ -187,16 +186,6 @@ class FakeStandby:
     async def order(self, order: Order) -> bytes:
         self.check(order)
         return b"[]"
-
-
-class FakeSharing:
-    """One group of races, which has ended."""
-
-    def __init__(self) -> None:
-        self.counts = {Sharing(1, "bull:", "pop"): 3}
-
-    def active(self) -> list[Sharing]:
-        return []
 
 
 class FakeHomes:
@@ -430,7 +419,6 @@ class FakeNode:
         self.policies = Policies(open_store(1), {}, ("shop.carts:merge",))
         self.configuration.followers.append(lambda settings: self.policies.follow(policies_in(settings)))
         self.journal = no_journal(open_store(2))
-        self.sharing = FakeSharing()
         self.state = "ready"
         self.reasons: list[str] = []
         self.peers = [fake_peer()]

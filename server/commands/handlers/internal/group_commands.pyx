@@ -8,7 +8,6 @@ from libc.string cimport memcmp, memcpy
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.state cimport ContextWalk, Sum, context_next, context_walk
-from everwrite.keys.races.assumptions cimport ASSUMED_PRESENT, ASSUMED_TAKE, ASSUMED_UPDATE
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
@@ -26,7 +25,7 @@ from everwrite.server.commands.resp.replies cimport is_word, reply_error_about, 
 from everwrite.server.commands.resp.resp cimport (
     Parsed, Parser, parser_free, parser_init, parser_next, reply_array, reply_bulk, reply_error, reply_null,
 )
-from everwrite.server.commands.races.steps cimport steps_begin, steps_end
+from everwrite.server.commands.resp.steps cimport steps_begin, steps_end
 from everwrite.server.commands.resp.values cimport reply_null_array
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_slice, load_u64, put_slice, put_u64,
@@ -162,17 +161,6 @@ cdef bint _is_current(Store store, Call* call, Slice versions) noexcept nogil:
     return changed == 0
 
 
-cdef void _assume_watched(Keyspace keys, const Call* call, Slice versions) noexcept nogil:
-    """The writes of an EW.EXEC have relied on its watched keys."""
-    cdef Reader reader = reader_of(versions)
-    cdef const Slice* key = call.args + <size_t>EXEC_FIRST_KEY
-    while reader_left(&reader):
-        keys.assumptions.add(ASSUMED_UPDATE, key[0], keys.clock.last)
-        if load_u64(get_slice(&reader).data):   # the digest of a key that existed
-            keys.assumptions.add(ASSUMED_PRESENT if keys.begin(key[0]) else ASSUMED_TAKE, key[0], keys.clock.last)
-        key += 1
-
-
 # -- groups
 
 cdef bint runs_at_client(const Command* command) noexcept nogil:
@@ -210,7 +198,6 @@ cdef void run_exec(Store store, Call* call) noexcept nogil:
 
 
 cdef void _perform(Store store, Call* call, Group* group, size_t first_key) noexcept nogil:
-    cdef uint64_t changes = store.keyspace.local_changes
     cdef int64_t count
     if call.depth:
         reply_error_about(call.reply, b"ERR '", call.args[0], b"' is not allowed inside another command")
@@ -228,8 +215,6 @@ cdef void _perform(Store store, Call* call, Group* group, size_t first_key) noex
     count = _check(group)
     if count >= 0 and _is_current(store, call, group.versions):
         _run(store, group, count)
-        if group.versions.size and store.keyspace.assumptions is not None and store.keyspace.local_changes != changes:
-            _assume_watched(store.keyspace, call, group.versions)
         call.hits = group.call.hits
         call.misses = group.call.misses
     parser_free(&group.parser)

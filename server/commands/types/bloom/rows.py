@@ -4,7 +4,6 @@ from typing import Final
 
 from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key
-from everwrite.server.commands.races import rules
 
 _RUN: Final = Native("bloom_commands")
 _READ: Final = (key(1, "RO access"),)
@@ -21,14 +20,14 @@ ROWS: tuple[Row, ...] = (
     Row("bf.reserve", -4, "write denyoom fast", "@bloom", "1.0.0", "Create an empty Bloom filter",
         syntax="key error-rate capacity [EXPANSION expansion] [NONSCALING]", keys=(key(1, "RW insert"),), run=_RUN,
         merge=Merge(Outcome.RACE, "Both succeed. The filter gets the lower error rate and the larger capacity."),
-        assumes=(rules.Assumption("nx"),), event="", differs=_LIMITS),
+        event="", differs=_LIMITS),
     Row("bf.add", 3, "write denyoom fast", "@bloom", "1.0.0", "Add an item to a Bloom filter", syntax="key item",
-        keys=_INSERT, run=_RUN, merge=_ADDS, depends=(rules.EXISTED,), event=""),
+        keys=_INSERT, run=_RUN, merge=_ADDS, event=""),
     Row("bf.madd", -3, "write denyoom atomic", "@bloom", "1.0.0", "Add items to a Bloom filter", syntax="key item...",
-        keys=_INSERT, run=_RUN, merge=_ADDS, depends=(rules.EXISTED,), event=""),
+        keys=_INSERT, run=_RUN, merge=_ADDS, event=""),
     Row("bf.insert", -4, "write denyoom atomic", "@bloom", "1.0.0", "Add items, with the parameters for a new filter",
         syntax="key [CAPACITY capacity] [ERROR error-rate] [EXPANSION expansion] [NOCREATE] [NONSCALING] ITEMS item...",
-        keys=_INSERT, run=_RUN, merge=_ADDS, depends=(rules.EXISTED,), event="", differs=_LIMITS),
+        keys=_INSERT, run=_RUN, merge=_ADDS, event="", differs=_LIMITS),
     Row("bf.exists", 3, "readonly fast", "@bloom", "1.0.0", "Tell whether an item may have been added",
         syntax="key item", keys=_READ, run=_RUN, event="", differs="Its false positives are other items."),
     Row("bf.mexists", -3, "readonly", "@bloom", "1.0.0", "Tell whether items may have been added",

@@ -4,7 +4,6 @@ from typing import Final
 
 from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
-from everwrite.server.commands.races import rules
 
 _OWN_TYPE: Final = "A sketch is not a string: TYPE says hyperloglog, and string commands answer WRONGTYPE."
 _RUN: Final = Native("sketch_commands")
@@ -12,7 +11,7 @@ _SKETCHES: Final = Merge(Outcome.COMMUTES, "The sketches of all regions unite.")
 
 ROWS: tuple[Row, ...] = (
     Row("pfadd", -2, "write denyoom fast quiet_at_zero", "@hyperloglog", "2.8.9", "Add items to a HyperLogLog",
-        syntax="key [element...]", keys=(key(1, "RW insert"),), run=_RUN, merge=_SKETCHES, depends=(rules.EXISTED,),
+        syntax="key [element...]", keys=(key(1, "RW insert"),), run=_RUN, merge=_SKETCHES,
         differs=_OWN_TYPE),
     Row("pfcount", -2, "readonly", "@hyperloglog", "2.8.9", "Estimate the distinct items of HyperLogLogs",
         syntax="key...", keys=(key_range(1, -1, 1, "RO access"),), run=_RUN, event="",

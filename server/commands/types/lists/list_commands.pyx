@@ -104,7 +104,6 @@ cdef void _reply_and_drop(Store store, Call* call, int64_t count, size_t mark) n
             _measure_peeked(store, call, i + 1, count)
     if status == Status.OK and not call.reply.failed:
         status = store.deques.drop()
-        store.keyspace.assume_pop(store.keyspace.loaded_key())
     if status < 0:
         _replace_reply(call, mark, status)
 
@@ -214,7 +213,6 @@ cdef bint move_item(Store store, Call* call, bint from_back, bint to_back) noexc
         status = store.deques.peek(call.args[1], from_back, 1)
         if status >= 0:
             status = store.deques.drop()
-            store.keyspace.assume_pop(call.args[1])
         call.aborted = status < 0
     if status < 0:
         _replace_reply(call, mark, <int>status)

@@ -6,8 +6,6 @@ from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.events import Event, Executed, first_pop_events
 from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_count
-from everwrite.server.commands.races import rules
-from everwrite.server.commands.races.rules import Assumption, Dependency
 from everwrite.server.commands.resp.arguments import word
 
 _RUN = Native("list_commands")
@@ -26,30 +24,26 @@ def item_move_events(command: Executed) -> list[Event]:
 
 ROWS: tuple[Row, ...] = (
     Row("lpush", -3, "write denyoom fast", "@list", "1.0.0", "Prepend items to a list", syntax="key element...",
-        keys=_PUSH, run=_RUN, merge=_PUSHES, count_use="push"),
+        keys=_PUSH, run=_RUN, merge=_PUSHES),
     Row("rpush", -3, "write denyoom fast", "@list", "1.0.0", "Append items to a list", syntax="key element...",
-        keys=_PUSH, run=_RUN, merge=_PUSHES, count_use="push"),
+        keys=_PUSH, run=_RUN, merge=_PUSHES),
     Row("lpushx", -3, "write denyoom fast", "@list", "2.2.0", "Prepend items to a list if it exists",
-        syntax="key element...", keys=_PUSH, run=_RUN, merge=_PUSHES, event="lpush", assumes=(Assumption("revive"),),
-        depends=(rules.REFUSED,)),
+        syntax="key element...", keys=_PUSH, run=_RUN, merge=_PUSHES, event="lpush"),
     Row("rpushx", -3, "write denyoom fast", "@list", "2.2.0", "Append items to a list if it exists",
-        syntax="key element...", keys=_PUSH, run=_RUN, merge=_PUSHES, event="rpush", assumes=(Assumption("revive"),),
-        depends=(rules.REFUSED,)),
+        syntax="key element...", keys=_PUSH, run=_RUN, merge=_PUSHES, event="rpush"),
     Row("lpop", -2, "write fast", "@list", "1.0.0", "Remove and return the first items of a list", syntax="key [count]",
-        keys=_POP, run=_RUN, merge=merges.POPS, depends=(Dependency("head insert remove"), *rules.POPS)),
+        keys=_POP, run=_RUN, merge=merges.POPS),
     Row("rpop", -2, "write fast", "@list", "1.0.0", "Remove and return the last items of a list", syntax="key [count]",
-        keys=_POP, run=_RUN, merge=merges.POPS, depends=(Dependency("tail insert remove"), *rules.POPS)),
+        keys=_POP, run=_RUN, merge=merges.POPS),
     Row("lmpop", -4, "write", "@list", "7.0.0", "Pop items from the first list that has any",
         syntax="numkeys key... (LEFT|RIGHT) [COUNT count]", keys=(key_count(1, "RW access delete"),), run=_RUN,
-        merge=merges.POPS, event=first_pop_events, depends=(Dependency("remove"), *rules.POPS)),
+        merge=merges.POPS, event=first_pop_events),
     Row("lmove", 5, "write denyoom atomic", "@list", "6.2.0", "Pop an item from one list and push it to another",
         syntax="source destination (LEFT|RIGHT) (LEFT|RIGHT)", keys=_MOVE, run=_RUN, merge=merges.MOVES_ELEMENT,
-        event=item_move_events, assumes=(Assumption("revive", "first key"),),
-        depends=(Dependency("remove"), *rules.POPS)),
+        event=item_move_events),
     Row("rpoplpush", 3, "write denyoom atomic", "@list", "1.2.0",
         "Move the last item of one list to the front of another (use LMOVE)", syntax="source destination", keys=_MOVE,
-        run=_RUN, merge=merges.MOVES_ELEMENT, event=item_move_events, assumes=(Assumption("revive", "first key"),),
-        depends=(Dependency("tail insert remove", "first key"), rules.SHOWS)),
+        run=_RUN, merge=merges.MOVES_ELEMENT, event=item_move_events),
     Row("llen", 2, "readonly fast", "@list", "1.0.0", "Count the items of a list", syntax="key", keys=(key(1, "RO"),),
         run=_RUN),
     Row("lrange", 4, "readonly", "@list", "1.0.0", "Get a range of items", syntax="key start stop", keys=_READ,
@@ -60,18 +54,11 @@ ROWS: tuple[Row, ...] = (
         syntax="key element [RANK rank] [COUNT count] [MAXLEN limit]", keys=_READ, run=_RUN),
     Row("lset", 4, "write denyoom", "@list", "1.0.0", "Replace an item by its index", syntax="key index element",
         keys=(key(1, "RW update"),), run=_RUN,
-        merge=Merge(Outcome.ORDERED, "For one item the last writer wins; it survives a concurrent removal."),
-        assumes=(Assumption("revive"),), depends=(Dependency("tail remove"), Dependency("head insert", at_once=True))),
+        merge=Merge(Outcome.ORDERED, "For one item the last writer wins; it survives a concurrent removal.")),
     Row("linsert", 5, "write denyoom", "@list", "2.2.0", "Insert an item before or after another",
-        syntax="key (BEFORE|AFTER) pivot element", keys=_PUSH, run=_RUN, merge=merges.INSERTS,
-        assumes=(Assumption("revive"),),
-        depends=(Dependency("write reset", "elements", at_once=True, first=3, step=0), Dependency("clear insert"),
-                 Dependency("head tail", at_once=True))),
+        syntax="key (BEFORE|AFTER) pivot element", keys=_PUSH, run=_RUN, merge=merges.INSERTS),
     Row("lrem", 4, "write", "@list", "1.0.0", "Remove items by their value", syntax="key count element",
-        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.REMOVES_RANGE,
-        assumes=(Assumption("pop", options="0", first=2, last=2, unless=True), Assumption("pop", when="counted")),
-        depends=(Dependency("write", "elements", at_once=True, first=3),)),
+        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.REMOVES_RANGE),
     Row("ltrim", 4, "write", "@list", "1.0.0", "Remove the items outside a range", syntax="key start stop",
-        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.REMOVES_RANGE, assumes=(Assumption("pop", when="trimmed"),),
-        depends=(Dependency(of="kept ranks"), Dependency("insert", when="changed", at_once=True))),
+        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.REMOVES_RANGE),
 )  # fmt: skip

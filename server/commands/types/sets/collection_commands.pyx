@@ -297,7 +297,6 @@ cdef void run_spop(Store store, Call* call) noexcept nogil:
     # Members that do not fit into the reply must stay.
     if found > 0 and not call.reply.failed:
         status = op_remove_elements(store.keyspace, call.args[1], Kind.KIND_SET, store.sampler.names, found, &wanted)
-        store.keyspace.assume_pop(call.args[1])
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)

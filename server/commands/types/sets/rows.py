@@ -5,8 +5,6 @@ from typing import Final
 from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.events import Event, Executed
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_count, key_range
-from everwrite.server.commands.races import rules
-from everwrite.server.commands.races.rules import Assumption, Dependency
 
 SAMPLED = (
     "Above 65,536 elements, consecutive draws come from a moving window of that many. "
@@ -27,26 +25,21 @@ ROWS: tuple[Row, ...] = (
     Row("smembers", 2, "readonly cacheable", "@set", "1.0.0", "Get all members of a set", syntax="key",
         keys=(key(1, "RO access"),), run=_RUN),
     Row("sismember", 3, "readonly fast cacheable", "@set", "1.0.0", "Test for a member of a set", syntax="key member",
-        keys=(key(1, "RO"),), run=_RUN, assumes=(Assumption("update", "named"),)),
+        keys=(key(1, "RO"),), run=_RUN),
     Row("scard", 2, "readonly fast cacheable", "@set", "1.0.0", "Count the members of a set", syntax="key",
         keys=(key(1, "RO"),), run=_RUN),
     Row("sadd", -3, "write denyoom fast quiet_at_zero", "@set", "1.0.0", "Add members to a set", syntax="key member...",
-        keys=(key(1, "RW insert"),), run=_RUN, merge=merges.ADD_WINS,
-        assumes=(Assumption("nx", "named", first=2, when="counted"),)),
+        keys=(key(1, "RW insert"),), run=_RUN, merge=merges.ADD_WINS),
     # A write to the source of a move may precede a removal that finds nothing, and leaves no trace of it here.
     Row("srem", -3, "write fast quiet_at_zero", "@set", "1.0.0", "Remove members from a set", syntax="key member...",
-        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.ADD_WINS,
-        assumes=(Assumption("take", "named", first=2, when="counted"),),
-        depends=(Dependency("write", "elements"), Dependency("move", "elements", when="unchanged", at_once=True))),
+        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.ADD_WINS),
     Row("smismember", -3, "readonly fast", "@set", "6.2.0", "Test for several members of a set", syntax="key member...",
-        keys=(key(1, "RO access"),), run=_RUN, assumes=(Assumption("update", "named"),)),
+        keys=(key(1, "RO access"),), run=_RUN),
     Row("smove", 4, "write fast atomic", "@set", "1.0.0", "Move a member from one set to another",
         syntax="source destination member", keys=(key(1, "RW access delete"), key(2, "RW insert")), run=_RUN,
-        merge=merges.MOVES_ELEMENT, event=_move_member_events, assumes=(Assumption("pop", "first key"),),
-        depends=(Dependency("write", "elements", at_once=True, first=3),
-                 Dependency("clear", "first key", when="changed", at_once=True), rules.SHOWS)),
+        merge=merges.MOVES_ELEMENT, event=_move_member_events),
     Row("spop", -2, "write fast", "@set", "1.0.0", "Remove and return random members", syntax="key [count]",
-        keys=(key(1, "RW access delete"),), run=_RUN, merge=merges.POPS, depends=(Dependency("remove"), *rules.POPS),
+        keys=(key(1, "RW access delete"),), run=_RUN, merge=merges.POPS,
         differs="Above 65,536 members, consecutive draws come from a moving window of that many."),
     Row("srandmember", -2, "readonly", "@set", "1.0.0", "Get random members", syntax="key [count]",
         keys=(key(1, "RO access"),), run=_RUN, differs=SAMPLED),
@@ -61,12 +54,9 @@ ROWS: tuple[Row, ...] = (
     Row("sintercard", -3, "readonly", "@set", "7.0.0", "Count the members of an intersection",
         syntax="numkeys key... [LIMIT limit]", keys=(key_count(1, "RO access"),), run=Native("set_algebra")),
     Row("sinterstore", -3, "write denyoom atomic", "@set", "1.0.0", "Store the intersection of sets",
-        syntax="destination key...", keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES,
-        depends=(Dependency(of="sources of first"),)),
+        syntax="destination key...", keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES),
     Row("sunionstore", -3, "write denyoom atomic", "@set", "1.0.0", "Store the union of sets",
-        syntax="destination key...", keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES,
-        depends=(Dependency(of="sources of first"),)),
+        syntax="destination key...", keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES),
     Row("sdiffstore", -3, "write denyoom atomic", "@set", "1.0.0", "Store the difference of sets",
-        syntax="destination key...", keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES,
-        depends=(Dependency(of="sources of first"),)),
+        syntax="destination key...", keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES),
 )  # fmt: skip

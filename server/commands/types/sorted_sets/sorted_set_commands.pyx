@@ -583,7 +583,6 @@ cdef int64_t _zpop_first(
         if status < 0:
             return status
         if found.count:
-            keys.assume_pop(names[i])
             return i
     return key_count
 

@@ -7,7 +7,6 @@ from libc.string cimport memchr, memcpy, memmove, memset
 from everwrite.crdt.state cimport KIND_STREAM, head_count
 from everwrite.keys.deltas cimport delta_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.assumptions cimport ASSUMED_TAIL, ASSUMED_TAIL_SEQUENCE, key_cell
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.reply_sizes cimport reply_may_outgrow
 from everwrite.server.commands.resp.dispatch cimport Call, client_key, note_lookup
@@ -673,19 +672,7 @@ cdef int64_t _reply_stream(Store store, Call* call, Slice key, StreamId after, i
     sent = _reply_entries_until(store.keyspace, call.reply, after, id_max(), count, False, &after)
     if sent == 0:
         call.reply.out.size = mark
-    elif sent > 0 and store.keyspace.assumptions is not None:
-        _assume_tail(store.keyspace, key_cell(key), after, summary.last)
     return sent
-
-
-cdef void _assume_tail(Keyspace keys, uint64_t cell, StreamId returned, StreamId last) noexcept nogil:
-    cdef StreamId held = stream_id(
-        keys.assumptions.get(ASSUMED_TAIL, cell), keys.assumptions.get(ASSUMED_TAIL_SEQUENCE, cell)
-    )
-    # A position beyond the last ID is that of a deleted stream.
-    if id_less(held, returned) or id_less(last, held):
-        keys.assumptions.put(ASSUMED_TAIL, cell, returned.ms)
-        keys.assumptions.put(ASSUMED_TAIL_SEQUENCE, cell, returned.seq)
 
 
 cdef void _block_on_streams(Call* call, const Read* read) noexcept nogil:

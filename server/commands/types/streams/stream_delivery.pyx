@@ -19,20 +19,14 @@ from everwrite.server.commands.types.streams.stream_groups cimport (
 from everwrite.storage.walk cimport walk_free
 from everwrite.types.streams.consumer_groups cimport (
     ConsumerGroup, Delivery, delivery_close, delivery_next, delivery_open, group_load_stream, group_save, group_select,
-    record_stage_mention,
 )
 from everwrite.types.streams.pending_entries cimport (
     PendingEntry, PendingWalk, pending_body, pending_next, pending_open, pending_stage, pending_stage_removal,
 )
-from everwrite.types.streams.stream_format cimport (
-    REFERENCE_BYTES, STREAM_PENDING, StreamId, id_equal, id_increment, id_less, id_max, stream_id,
-)
-from everwrite.util.coding cimport Slice, put_bytes, slice_compare, slice_equal, slice_of
+from everwrite.types.streams.stream_format cimport StreamId, id_equal, id_increment, id_less, id_max, stream_id
+from everwrite.util.coding cimport Slice, put_bytes, slice_compare, slice_equal
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
-
-cdef enum:
-    MENTIONED_MAX = 64      # entries of a read with NOACK that other regions compare with their own deliveries
 
 
 cdef struct GroupRead:
@@ -201,7 +195,6 @@ cdef int64_t _read_idle(Keyspace keys, Call* call, ConsumerGroup* group, const G
 cdef int64_t _read_new(Keyspace keys, Call* call, ConsumerGroup* group, const GroupRead* read) noexcept nogil:
     """Reply with the entries to claim and the undelivered ones. Returns how many, or an error."""
     cdef Delivery delivery
-    cdef Slice reference
     cdef int64_t now = keys.clock.now_ms()
     cdef int64_t claimed = _read_idle(keys, call, group, read) if read.min_idle_ms >= 0 else 0
     if claimed < 0:
@@ -221,9 +214,6 @@ cdef int64_t _read_new(Keyspace keys, Call* call, ConsumerGroup* group, const Gr
         if not read.no_ack:
             activity = ACTIVITY_SERVED
             status = status or pending_stage(keys, group, delivery.entries.name.data + 1, read.consumer, now, 1)
-        elif keys.is_shared(group.key) and delivery.count <= MENTIONED_MAX:
-            reference = slice_of(delivery.entries.name.data + 1, REFERENCE_BYTES)
-            status = status or record_stage_mention(group, STREAM_PENDING, reference)
     delivery_close(keys, group, &delivery)
     status = status or save_with_consumer(keys, call, group, read.consumer, activity)
     return status if status < 0 else claimed + <int64_t>delivery.count

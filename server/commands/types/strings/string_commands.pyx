@@ -8,7 +8,6 @@ from libc.string cimport memcmp, strlen
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport KIND_BOUNDED, MAX_VALUE
-from everwrite.keys.races.assumptions cimport ASSUMED_PRESENT, ASSUMED_TTL, ASSUMED_UPDATE
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.types.strings.bit_writes cimport (
     BIT_WRITE_BYTES_MAX, op_bits_begin, op_write_bits, read_bits, size_with_bits, takes_bit_writes,
@@ -534,11 +533,6 @@ cdef void _overwrite(Store store, Call* call, const Edit* edit, Patch patch) noe
     cdef int size
     if check_string_size(call, patch.offset + patch.bytes.size):
         size = op_edit_end(store.keyspace, edit, &patch, 1)
-        if size > 0 and store.keyspace.assumptions is not None:
-            store.keyspace.assumptions.add(ASSUMED_UPDATE, call.args[1], store.clock.last)
-            store.keyspace.assumptions.add(ASSUMED_TTL, call.args[1], store.clock.last)
-            if edit.value.size:
-                store.keyspace.assumptions.add(ASSUMED_PRESENT, call.args[1], store.clock.last)
         reply_count(call.reply, size, size)
 
 

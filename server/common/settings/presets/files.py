@@ -1,9 +1,9 @@
-"""Reads and writes users' own preset files (docs/reference/presets.md)."""
+"""Reads users' own preset files (docs/reference/presets.md)."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,9 +14,8 @@ from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import parse_toml, read_text, suggestion
 from everwrite.server.common.settings.global_settings import KINDS, Value, taken
 from everwrite.server.common.settings.presets.catalog import Preset, Rule
-from everwrite.server.common.settings.writer import toml_line
 
-__all__ = ["read_preset", "rules_as_toml"]
+__all__ = ["read_preset"]
 
 # The keeper depends on the cluster, so it is an option of the command.
 _SETTINGS: Final = [name for section, name in KINDS if section == "buckets" and name != "keeper"]
@@ -40,16 +39,6 @@ def read_preset(file: str) -> Preset:
     if problem := next(_contradictions(rules), None):
         raise ConfigError(f"{file}: {problem}")
     return replace(preset, rules=rules)
-
-
-def rules_as_toml(rules: Iterable[Rule]) -> str:
-    """The text of a file from which `read_preset` reads these rules."""
-    lines = []
-    for rule in rules:
-        values = {"prefixes": rule.prefixes, "settings": rule.settings or None, "home": rule.home or None}
-        lines += ["", "[[rules]]", *(toml_line(key, value) for key, value in values.items() if value is not None)]
-        lines.append(toml_line("why", rule.why))
-    return "\n".join(lines[1:])
 
 
 def _checked(table: Mapping[str, Any], struct: type[msgspec.Struct], where: str) -> dict[str, Any]:

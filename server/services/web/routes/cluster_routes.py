@@ -49,7 +49,7 @@ def cluster_routes(node: HttpNode) -> list[Route]:
 
     async def status(request: Request) -> Response:
         """Get the status of all regions, nodes and links."""
-        return json_response(await node.inspector.status(with_clients=sees_clients(request)))
+        return json_response(await node.inspector.status())
 
     @describe(query=_HISTORY_QUERY)
     async def history(request: Request) -> Response:

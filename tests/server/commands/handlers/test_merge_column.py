@@ -3,7 +3,6 @@
 import pytest
 
 from everwrite.bindings import contents
-from everwrite.bindings.races import take_races, watch_races
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.commands.handlers.command_table import SUBCOMMANDS, TABLE, row_of
 from everwrite.server.commands.handlers.merges import Outcome
@@ -114,12 +113,7 @@ def servers(tmp_path_factory):
     with regions(folder, 2, shared=True) as two, regions(folder / "single", 1) as one:
         for region in (*two, *one):
             region.store.set_time(NOW_MS)
-            watch_races(region.store)
         yield [*two, *one]
-
-
-def races(servers):
-    return [race for region in servers for race in take_races(region.store)]
 
 
 def pairs(flat):
@@ -227,12 +221,7 @@ def test_every_rule_has_an_example():
 @each_example
 def test_two_regions_against_the_serial_orders(servers, setup, words):
     outcome = rule_of(words)[2].outcome
-    races(servers)
     serial, merged = results(servers, setup, *sides(words))
-    if found := races(servers):
-        assert any(result not in serial for result in merged), f"a harmless merge was reported: {found}"
-    else:
-        assert outcome is not Outcome.RACE, "a race was not reported"
     serial_data = [found for _, found in serial]
     if outcome is Outcome.RACE:
         assert any(result not in serial for result in merged)

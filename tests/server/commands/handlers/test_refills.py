@@ -3,7 +3,6 @@
 import pytest
 
 from everwrite.bindings import discarded
-from everwrite.bindings.races import take_races, watch_races
 from tests.support import native
 from tests.support.regions import regions
 from tests.support.stores import exchange, replayed, stream_changes
@@ -16,12 +15,7 @@ def both(tmp_path):
     with regions(tmp_path, 2, shared=True) as found:
         for region in found:
             native.keep_notes(region.store)
-            watch_races(region.store)
         yield found
-
-
-def races(both):
-    return {(key, kind) for region in both for key, kind, _ in take_races(region.store)}
 
 
 @pytest.mark.parametrize(
@@ -125,7 +119,6 @@ def test_an_empty_result_leaves_a_value_that_has_not_arrived(both, store):
     west.after(east).run(store)
     exchange(east.store, west.store)
     assert [region("smembers", "k") for region in both] == [[b"x"]] * 2
-    assert races(both) == set()
 
 
 @pytest.mark.parametrize(
@@ -137,7 +130,7 @@ def test_an_empty_result_leaves_a_value_that_has_not_arrived(both, store):
     ],
     ids=["field ttl", "json", "stored result"],
 )
-def test_a_refill_that_loses_only_in_part_is_reported(both, refill, read, merged):
+def test_some_refills_lose_only_in_part(both, refill, read, merged):
     east, west = both
     east("sadd", "j", "x")
     exchange(east.store, west.store)
@@ -145,20 +138,3 @@ def test_a_refill_that_loses_only_in_part_is_reported(both, refill, read, merged
     west.after(east).run(f"multi / del k / {refill.replace('@', 'b')} / exec")
     exchange(east.store, west.store)
     assert [region.run(read) for region in both] == [[merged]] * 2
-    assert (b"k", "order") in races(both)
-
-
-@pytest.mark.parametrize("names", ["a", "ab"])
-def test_a_large_refill_is_not_reported(both, names):
-    """The reports that a refill withdraws would exceed their buffer. Those of one key leave room for a real race."""
-    east, west = both
-    keys = [name * 250 for name in names]
-    east("rpush", "queue", 1, 2)
-    exchange(east.store, west.store)
-    for region, count in ((east, 4500 // len(keys)), (west, 1)):
-        pushes = [("rpush", key, number) for number in range(count) for key in keys]
-        region.after(east).pipeline([("multi",), ("del", *keys), *pushes, ("exec",)])
-    for region in both if len(keys) == 1 else ():
-        region("lpop", "queue")
-    exchange(east.store, west.store)
-    assert races([west]) == ({(b"queue", "pop")} if len(keys) == 1 else set())

@@ -4,10 +4,9 @@ import pytest
 
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.cluster_file import parse_cluster
-from everwrite.server.common.settings.global_settings import check
-from everwrite.server.common.settings.presets.catalog import Rule, catalog, plan, select
-from everwrite.server.common.settings.presets.files import read_preset, rules_as_toml
-from everwrite.server.common.settings.presets.remedies import Race, draft, presets_for
+from everwrite.server.common.settings.global_settings import check, flat, nested
+from everwrite.server.common.settings.presets.catalog import catalog, plan, select
+from everwrite.server.common.settings.presets.files import read_preset
 from everwrite.server.common.settings.presets.suggestions import Sample, suggest
 from tests.support import ROOT
 
@@ -131,29 +130,7 @@ def test_a_bad_file_is_refused_with_its_cause(saved, text, cause):
         read_preset(saved(text))
 
 
-def test_a_draft_ends_every_race_that_has_a_prefix(saved):
-    odd = 'o"\x1b\U0001f600\x7f:'
-    races = [
-        Race("jobs:", "pop", "databases.3.scope=regional"), Race("mail", "pop", "buckets.mail.scope=regional"),
-        Race("mail-", "nx", "databases.N.home=REGION"), Race(odd, "revive", f"buckets.{odd}.policy=delete-wins"),
-        Race("", "nx", "databases.N.home=REGION"),
-    ]  # fmt: skip
-    preset = read_preset(saved(rules_as_toml(draft(races))))
-    changes = {"buckets.jobs:.scope": "regional", f"buckets.{odd}.policy": "delete-wins"}
-    assert plan([preset], {}, []) == (changes, ["mail"], {})
-    assert preset.rules[1] == Rule(("mail",), "Regions raced on these keys: pop.", home=True)
-
-
-@pytest.mark.parametrize(
-    ("prefix", "setting", "names"),
-    [
-        ("unacked_", "databases.N.home=REGION", ["celery"]),
-        ("LIMITS:", "databases.N.home=REGION", ["limits-strict"]),
-        ("sess:", "buckets.sess:.policy=delete-wins", ["express-session"]),
-        ("sess:", "databases.N.home=REGION", []),
-        (":1:django.", "buckets.:1:django..policy=delete-wins", ["django-cache", "django-sessions"]),
-        ("", "buckets.PREFIX.scope=regional", []),
-    ],
-)
-def test_a_race_is_advised_only_presets_that_end_it(prefix, setting, names):
-    assert [command.split()[3] for _, command in presets_for(Race(prefix, "", setting))] == names
+def test_a_setting_that_an_earlier_preset_stored_is_ignored():
+    stored = {"buckets.:1:.policy": "delete-wins", "buckets.:1:.sharing": "allow"}
+    check(stored, {}, resolvers=[])
+    assert flat(nested(stored)) == {"buckets.:1:.policy": "delete-wins"}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from everwrite.bindings import discarded
-from everwrite.bindings.races import take_races, watch_races
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 from tests.server.requests.eviction.conftest import limit
@@ -34,7 +33,6 @@ READ = """
 def three(tmp_path):
     with regions(tmp_path, 3, shared=True) as every:
         for region in every:
-            watch_races(region.store)
             limit(region, "1gb", "allkeys-lru")
         yield every
 
@@ -86,7 +84,6 @@ def test_no_part_of_an_evicted_key_survives(three, ttl, evicts_first):
     for region in three:
         assert sorted(region("keys", "*")) == [b"edited", b"patched", b"text"]
         assert region("mget", "edited", "patched", "text") == [b"older", b"odd", b"new"]
-        assert take_races(region.store) == []
 
     west.run(CREATE)
     settle(*three)

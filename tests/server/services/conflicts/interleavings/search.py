@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -12,7 +11,6 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from everwrite.bindings.races import take_races, watch_races
 from tests.reference.resp_twin import split_reply
 from tests.server.requests.eviction.conftest import limit
 from tests.server.services.conflicts.interleavings.domains import Domain
@@ -34,13 +32,6 @@ SOON_MS = 100_000
 # The order in time of the regions' units, as (region, index): one region after the other, or in turns.
 SUCCESSIVE = tuple((side, at) for side in (0, 1) for at in range(LENGTH_MAX))
 ALTERNATING = tuple((side, at) for at in range(LENGTH_MAX) for side in (0, 1))
-
-
-class Verdict(enum.Enum):
-    RIGHT = "fits an order"
-    CAUTIOUS = "fits an order, and is reported"
-    REPORTED = "fits no order, and is reported"
-    SILENT = "fits no order, and is not reported"
 
 
 class Case(NamedTuple):
@@ -72,8 +63,7 @@ class Case(NamedTuple):
 
 class Outcome(NamedTuple):
     case: Case
-    verdict: Verdict
-    races: set[str]
+    fits: bool
     final: bytes
 
 
@@ -116,25 +106,13 @@ class Search:
                     yield Case(setup, sides, timing, slot)
 
     def judge(self, cases: Iterable[Case]) -> Iterator[Outcome]:
-        """The outcome of each case. Assumptions are a cache, so a silent one runs again with fewer others."""
-        silent = []
-        for outcome in self._run_all(cases, BATCH):
-            if outcome.verdict is Verdict.SILENT:
-                silent.append(outcome.case)
-            else:
-                yield outcome
-        again = list(self._run_all(silent, BATCH // 25))
-        yield from (outcome for outcome in again if outcome.verdict is not Verdict.SILENT)
-        yield from self._run_all([each.case for each in again if each.verdict is Verdict.SILENT], BATCH // 25)
-
-    def _run_all(self, cases: Iterable[Case], size: int) -> Iterator[Outcome]:
-        """The cases of a batch share the passing of time and the evictions."""
+        """The outcome of each case. The cases of a batch share the passing of time and the evictions."""
         batches = defaultdict(list)
         for case in cases:
             evictions = self._domain.eviction and tuple(_evicts(unit) for unit in case.schedule())
             batch = batches[case.timing, case.expires_at, case.as_scripts, case.by_states, evictions]
             batch.append(case)
-            if len(batch) == size:
+            if len(batch) == BATCH:
                 yield from self._run(batch)
                 batch.clear()
         for batch in batches.values():
@@ -147,7 +125,6 @@ class Search:
         self._merge()
         for region in self._both:
             region.store.raise_horizon(region.store.applied)
-            take_races(region.store)
         histories: list[list[list[Observed]]] = [[[], []] for _ in cases]
         for slot, (side, _) in enumerate((*first.timing, (0, 0))):
             self._advance(2 * SOON_MS if slot == first.expires_at else 1)
@@ -159,17 +136,13 @@ class Search:
         if first.by_states:
             self._swap_states([name + key for name in names for key in (b":k", b":j")])
         self._merge()
-        races = self._races()
         reads = encoded(tuple(self._domain.reads.split(" / ")))
         finals = run_cases(self._both[1], [(name, reads) for name in names])
-        for case, name, observed, final in zip(cases, names, histories, finals, strict=True):
+        for case, observed, final in zip(cases, histories, finals, strict=True):
             # A cache may lose any key.
             evicted = self._domain.eviction and final == self.oracle.empty
-            found = races[name] | ({"siblings"} if b"-SIBLINGS" in final else set())
-            if evicted or self.oracle.explains(self._starts(case.setup), observed, final):
-                yield Outcome(case, Verdict.CAUTIOUS if found else Verdict.RIGHT, found, final)
-            else:
-                yield Outcome(case, Verdict.REPORTED if found else Verdict.SILENT, found, final)
+            fits = evicted or b"-SIBLINGS" in final or self.oracle.explains(self._starts(case.setup), observed, final)
+            yield Outcome(case, bool(fits), final)
         if self._domain.eviction:
             run_cases(self._both[1], [(name, encoded(("del k",))) for name in names])
 
@@ -183,15 +156,6 @@ class Search:
         eventually(lambda: all(reply.startswith(gone) for reply in run_cases(region, evictable)))
         limit(region, "1gb", policy)
         return [b""] * len(units)
-
-    def _races(self) -> defaultdict[bytes, set[str]]:
-        """The kinds of each case's races, without those whose advice has been followed."""
-        found = defaultdict(set)
-        for region in self._both:
-            for key, kind, _ in take_races(region.store):
-                if (kind, self._policy) != ("revive", "delete-wins"):
-                    found[key[:-2]].add(kind)
-        return found
 
     def _advance(self, milliseconds: int) -> None:
         self._now_ms += milliseconds
@@ -224,7 +188,6 @@ def searching(directory: Path, domain: Domain, policy: str) -> Iterator[Search]:
         for region in (*both, single):
             region.store.set_time(NOW_MS)
         for region in both:
-            watch_races(region.store)
             region.store.set_policies({b"s": policy})
             if domain.eviction:
                 limit(region, "1gb", domain.eviction)

@@ -3,11 +3,10 @@
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
-from everwrite.keys.races.assumptions cimport key_cell
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.order_checks cimport EFFECT_ON_SOURCE, depend_on, effect_bit
 from everwrite.keys.replacements cimport op_end_refill
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_of
+from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
 cdef extern from *:
@@ -17,9 +16,7 @@ cdef extern from *:
     void* ew_steps      # this thread's `Steps`; NULL outside a tracked group
 
 cdef enum:
-    STEP_MARKS_MIN = 32             # the first capacity of `marks`
-    STEP_FLAG_BITS = 5              # one for each StepFlag
-    DEFERRED_BYTES_MAX = 1 << 20    # more dependencies would only evict each other from the store's table
+    STEP_MARKS_MIN = 32     # the first capacity of `marks`
 
 
 cdef struct Deletion:
@@ -29,13 +26,12 @@ cdef struct Deletion:
 
 
 cdef struct Steps:
-    # A hash table with linear probing. An entry is a key's hash, with its StepFlags in place of the lowest bits.
+    # The hashes of the keys that were read, in a table with linear probing.
     uint64_t* marks     # 0 is a free slot
     size_t capacity     # 0 or a power of two
     size_t count        # the used slots; at most half of `capacity`
     Buffer deletions    # an array of `Deletion`, oldest first
     Buffer names        # the deleted keys, concatenated
-    Buffer deferred     # an array of `Deferred`
     bint failed         # a mark or a deletion was lost for lack of memory, so the group must not commit
 
 
@@ -46,7 +42,6 @@ cdef void steps_begin(Keyspace keys) noexcept nogil:
     if steps != NULL:
         buffer_init(&steps.deletions)
         buffer_init(&steps.names)
-        buffer_init(&steps.deferred)
     ew_steps = steps
 
 
@@ -59,11 +54,9 @@ cdef int steps_end(Keyspace keys, bint commits) noexcept nogil:
     ew_steps = NULL
     if commits:
         status = Status.ERR_MEMORY if steps.failed else _end_refills(keys, steps)
-        _record_deferred(keys, steps)
     free(steps.marks)
     buffer_free(&steps.deletions)
     buffer_free(&steps.names)
-    buffer_free(&steps.deferred)
     free(steps)
     return min(status, 0)
 
@@ -80,37 +73,20 @@ cdef int _end_refills(Keyspace keys, const Steps* steps) noexcept nogil:
     return status
 
 
-cdef void _record_deferred(Keyspace keys, const Steps* steps) noexcept nogil:
-    # The timestamp of the group's last write; 0 if it has written nothing.
-    cdef uint64_t end = keys.last_timestamp() if keys.last_timestamp() != keys.counts.timestamp else 0
-    cdef const Deferred* each
-    cdef size_t i
-    cdef int flags
-    for i in range(steps.deferred.size // sizeof(Deferred)):
-        each = <const Deferred*>steps.deferred.data + i
-        flags = _flags_of(steps, each.key)
-        # A value that the group deleted unread affects nothing, unless the group has copied it to another key.
-        if flags & StepFlag.STEP_DELETED and not flags & StepFlag.STEP_READ:
-            if each.effects != effect_bit(EFFECT_ON_SOURCE):
-                continue
-        if flags & each.needs == each.needs and max(end, each.timestamp):
-            depend_on(keys, each.key, each.cell, each.effects, max(end, each.timestamp))
-
-
 cdef bint has_steps() noexcept nogil:
     return ew_steps != NULL
 
 
-cdef uint64_t* _step_mark(const Steps* steps, uint64_t cell) noexcept nogil:
-    """The slot of the key with the hash `cell`, or the free slot where it belongs."""
-    cdef size_t at = cell >> STEP_FLAG_BITS & (steps.capacity - 1)
-    while steps.marks[at] and steps.marks[at] >> STEP_FLAG_BITS != cell >> STEP_FLAG_BITS:
+cdef inline uint64_t _mark_of(Slice key) noexcept nogil:
+    return hash64(key, 0) | <uint64_t>1 << 63
+
+
+cdef uint64_t* _step_mark(const Steps* steps, uint64_t mark) noexcept nogil:
+    """The slot that holds `mark`, or the free slot where it belongs."""
+    cdef size_t at = mark & (steps.capacity - 1)
+    while steps.marks[at] and steps.marks[at] != mark:
         at = (at + 1) & (steps.capacity - 1)
     return &steps.marks[at]
-
-
-cdef int _flags_of(const Steps* steps, uint64_t cell) noexcept nogil:
-    return <int>(_step_mark(steps, cell)[0] & ((1 << STEP_FLAG_BITS) - 1)) if steps.count else 0
 
 
 cdef bint _grow_marks(Steps* steps) noexcept nogil:
@@ -127,34 +103,28 @@ cdef bint _grow_marks(Steps* steps) noexcept nogil:
     return True
 
 
-cdef void mark_step(Slice key, int flag) noexcept nogil:
+cdef void note_read(Slice key) noexcept nogil:
     cdef Steps* steps = <Steps*>ew_steps
     if steps == NULL:
         return
     if 2 * steps.count >= steps.capacity and not _grow_marks(steps):
         steps.failed = True
         return
-    cdef uint64_t cell = key_cell(key) >> STEP_FLAG_BITS << STEP_FLAG_BITS
-    cdef uint64_t* mark = _step_mark(steps, cell)
-    steps.count += mark[0] == 0
-    mark[0] |= cell | <uint64_t>flag
+    cdef uint64_t mark = _mark_of(key)
+    cdef uint64_t* slot = _step_mark(steps, mark)
+    steps.count += slot[0] == 0
+    slot[0] = mark
 
 
-cdef int step_flags(Slice key) noexcept nogil:
-    return _flags_of(<const Steps*>ew_steps, key_cell(key)) if ew_steps != NULL else 0
-
-
-cdef void defer_dependency(Deferred dependency) noexcept nogil:
-    cdef Steps* steps = <Steps*>ew_steps
-    if steps != NULL and steps.deferred.size < DEFERRED_BYTES_MAX:
-        put_bytes(&steps.deferred, &dependency, sizeof(Deferred))
+cdef bint was_read(Slice key) noexcept nogil:
+    cdef const Steps* steps = <const Steps*>ew_steps
+    return steps != NULL and steps.count != 0 and _step_mark(steps, _mark_of(key))[0] != 0
 
 
 cdef void note_deletion(Keyspace keys, Slice key) noexcept nogil:
     cdef Steps* steps = <Steps*>ew_steps
     cdef Deletion deletion
     if steps != NULL and keys.is_shared(key):
-        mark_step(key, StepFlag.STEP_DELETED)
         deletion = Deletion(keys.last_timestamp(), steps.names.size, key.size)
         if put_bytes(&steps.names, key.data, key.size) or put_bytes(&steps.deletions, &deletion, sizeof(Deletion)):
             steps.failed = True

@@ -1,1 +1,0 @@
-"""Race detection: compares replicated changes with the assumptions of local commands."""
