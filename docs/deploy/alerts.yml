@@ -107,12 +107,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost committed writes to {{ $value }} keys."
           description: "everwrite status gives the cause and the next step (problem lost-writes)"
-      - alert: EverwriteUnsafeSharing
-        expr: 'max by (job, database, prefix, kind, setting) (everwrite_unsafe_sharing) == 1'
-        labels: {severity: warning}
-        annotations:
-          summary: "Regions of {{ $labels.job }} race on the keys {{ $labels.prefix }}* of database {{ $labels.database }} ({{ $labels.kind }}): set {{ $labels.setting }}."
-          description: "everwrite status gives the cause and the next step (problem sharing)"
       - alert: EverwriteBackupOld
         expr: 'time() - max by (job) (everwrite_backup_timestamp_seconds) > min by (job) (everwrite_backup_max_age_seconds > 0)'
         for: 5m
