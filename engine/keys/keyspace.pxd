@@ -175,6 +175,7 @@ cdef class Keyspace:
     cdef uint64_t opened_at             # no update from before the opening has a greater timestamp
     cdef uint64_t policies_since        # the timestamp at which they were first set after opening
     cdef bint is_serial                 # consensus has ordered this command after all older writes, seen or not
+    cdef public bint yields             # the command runs at its home, and loses against concurrent plain writes
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
     cdef bint writes_json_runs          # every replica can read them; see json_runs.pxd
