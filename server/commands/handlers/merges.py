@@ -1,4 +1,4 @@
-"""The `merge` column of a row: the result of concurrent commands in different regions, and the common rules."""
+"""The `merge` column of a row: where a write runs, what concurrent ones in several regions give, and common rules."""
 
 from __future__ import annotations
 
@@ -11,9 +11,23 @@ class Outcome(enum.Enum):
 
     COMMUTES = "The data is what one Redis gives in either order."
     ORDERED = "The data is what one Redis gives in one of the two orders."
-    RACE = "The replies or the data may fit neither order. A home region or a regional scope prevents that."
+    RACE = "The replies or the data may fit neither order. Its home prevents that, unless `ordering` is local."
     SIBLINGS = "Both values are kept for the client to merge."
     ENCLOSED = "Each enclosed command merges by its own rule."
+
+
+class Order(enum.IntEnum):
+    """The class of a write. An *ordered* one runs at its home; see order_classes.pxd."""
+
+    LOCAL = 0  # it merges
+    HOME = 1  # it is ordered
+    CLAIM = 2  # it is ordered outside a transaction, because schedulers take its count for a claim
+    SCRIPT = 3  # it is ordered unless its script only reads
+    ENCLOSED = 4  # it is ordered if it watches a key, reads a key that it writes, or encloses an ordered command
+
+
+# In place of an option: a JSON path other than the root.
+BELOW_ROOT: Final = "path"
 
 
 class Merge(NamedTuple):
@@ -22,15 +36,32 @@ class Merge(NamedTuple):
     outcome: Outcome
     text: str
     options: tuple[tuple[str, Merge], ...] = ()
+    chosen: Order | None = None
 
     def but(self, names: str, rule: Merge) -> Merge:
         """This rule, with `rule` for the options `names`."""
         return self._replace(options=(*self.options, (names, rule)))
 
+    def at(self, order: Order) -> Merge:
+        """This rule, for a command of another class than its outcome implies."""
+        return self._replace(chosen=order)
+
+    @property
+    def order(self) -> Order:
+        """The class of the command without options."""
+        implied = {Outcome.RACE: Order.HOME, Outcome.ENCLOSED: Order.ENCLOSED}.get(self.outcome, Order.LOCAL)
+        return implied if self.chosen is None else self.chosen
+
+    @property
+    def other_class(self) -> list[str]:
+        """The options that make a local command an ordered one, or the reverse."""
+        return [name for names, rule in self.options if rule.order != self.order for name in names.split()]
+
 
 LAST_WRITER: Final = Merge(Outcome.ORDERED, "The last writer wins; the conflict journal keeps the loser.")
 IF_ABSENT: Final = Merge(Outcome.RACE, "It can succeed in two regions; then the last writer wins.")
 IF_MATCHING: Final = Merge(Outcome.RACE, "The comparison can succeed in two regions; then the last writer wins.")
+IF_PRESENT: Final = Merge(Outcome.RACE, "It can succeed although another region has deleted the key.")
 TAKES: Final = Merge(Outcome.RACE, "Two regions can get the same old value.")
 REWRITES: Final = Merge(Outcome.RACE, "Each region computes from its own value, and the last writer wins.")
 POPS: Final = Merge(Outcome.RACE, "Two regions can pop the same element.")
@@ -39,7 +70,9 @@ INCREMENTS_ADD: Final = Merge(Outcome.COMMUTES, "Increments add up; two regions 
 FLOATS_ADD: Final = Merge(Outcome.COMMUTES, "Increments add up. A result beyond 64-bit integers is a plain value.")
 ADD_WINS: Final = Merge(Outcome.COMMUTES, "An add wins over a concurrent remove.")
 REMOVES_SEEN: Final = Merge(Outcome.COMMUTES, "Removes the writes that it has seen; concurrent writes survive.")
-REMOVES_RANGE: Final = Merge(Outcome.RACE, "Two regions can remove the same elements; concurrent writes survive.")
+REMOVES_RANGE: Final = Merge(
+    Outcome.RACE, "Two regions can remove the same elements; concurrent writes survive.", chosen=Order.LOCAL
+)
 INSERTS: Final = Merge(Outcome.ORDERED, "All inserted items survive, each between its neighbours.")
 GREATEST: Final = Merge(Outcome.COMMUTES, "The greatest wins.")
 LEAST: Final = Merge(Outcome.COMMUTES, "The least wins.")

@@ -40,6 +40,7 @@ cdef struct Parser:
     size_t scanned          # bytes of the command that were looked at
     Buffer words            # the unquoted words of an inline command
     char error[80]
+    int database            # of a keyed command, once `store_keys` has seen it
 
 
 cdef void parser_init(Parser* p) noexcept nogil

@@ -64,7 +64,7 @@ cdef enum RequestFlag:
     FLAG_BOUNDED = 256
     FLAG_PACED = 512
     FLAG_CONGESTED = 1024
-    FLAG_FOLLOWS = 2048         # only for `Routes.route`: a read goes to its keys' home, like the write before it
+    FLAG_FOLLOWS = 2048         # only for `Routes.route`: it goes to its keys' home, like the command before it
 
 
 cdef enum PendingState:

@@ -58,6 +58,7 @@ cdef inline const char* store_keys(
     cdef const Command* found = command[0]
     if found == NULL or not found.keyed:
         return NULL
+    parsed.database = max(database, 0)
     # MOVE and COPY are atomic.
     if database <= 0 and not found.atomic and 0 < <size_t>found.only_key < parsed.count:
         if database_of(parsed.args[found.only_key]) == 0 and stored_id(table, 0, parsed.args[found.only_key]) == 0:

@@ -172,7 +172,7 @@ cdef class Forwarder:
         cdef Slot* slot
         cdef int target, level, flags, begun, partition, commands = 0, elsewhere = 0, first_target = 0, first_level = 0
         cdef int database, commands_max = run_begins(c), first_home = 0
-        cdef bint wraps = has_context(c) and not carries_contexts(c), executes, alone
+        cdef bint wraps = has_context(c) and not carries_contexts(c), executes, alone, homed = False
         cdef Slice text
         if not self.admission.may_read_ahead(c):
             commands_max = 1
@@ -219,7 +219,7 @@ cdef class Forwarder:
             elif not self.admission.admits_following(c, &self.scout, database, &command):
                 break
             level = self.levels.level_of(c, command, &self.scout)
-            flags = c.batch.flags | (FLAG_FOLLOWS if first_home else 0)
+            flags = c.batch.flags | (FLAG_FOLLOWS if homed and first_target >= 0 else 0)
             target = self.routes.route(command, &self.scout, level, flags, 0)
             partition = self.routes.partition
             alone = self._goes_alone(c, command, level)
@@ -233,6 +233,8 @@ cdef class Forwarder:
                     target = TARGET_LATER   # also if the route has changed since `detour`
             elif (target < 0 and target != TARGET_LATER) or level > LEVEL_ALL:
                 break
+            elif homed and not self.routes.homed:
+                break   # it would overtake the earlier commands if those have to wait for their home
             elif first_home or self.routes.home:
                 # A home sees all that this region has run before, and this region what the home has.
                 if self.routes.home != first_home or level != first_level:
@@ -240,6 +242,7 @@ cdef class Forwarder:
             elif not self.routes.quorums.sharded and (target != first_target or level != first_level):
                 # Where every node holds every key, a pipeline runs in its order.
                 break
+            homed = self.routes.homed
             level = min(level, LEVEL_ALL)   # the first one Python runs, at its own level, or it is refused
             self._answer_queued(c)
             if is_dead(c):

@@ -157,7 +157,7 @@ cdef class Frontend:
         self.shedding = Shedding()
         self.connections = Connections(clients_max, buffer_bytes_max)
         self.leaders = Leaders(self.quorums, store.clock)
-        self.levels = Levels(self.leaders, Watchdog() if watchdog is None else watchdog)
+        self.levels = Levels(self.leaders, Watchdog() if watchdog is None else watchdog, OrderClasses(Catalog(store)))
         self.frame = CallFrame(self.levels, host)
         self.leaders.last_led = max(store.keyspace.last_timestamp(), 1)
         self.routes = Routes(self.levels)
@@ -528,9 +528,9 @@ cdef class Frontend:
             self.blocking.wake_barred(barred)
             self.connections.wake_up()
 
-    def set_homes(self, homes):
+    def set_homes(self, homes, orders=None):
         """Say which keys are written in which region; see `Levels.set_homes`."""
-        self.levels.set_homes(homes)
+        self.levels.set_homes(homes, orders)
 
     def set_home_routes(self, list tables not None, obstacle):
         """Forward writes to their homes from now on; see `Routes.set_homes`.
@@ -541,10 +541,6 @@ cdef class Frontend:
         self.forwarder.queue.home_obstacle = obstacle
         self._reroute()
         self._settle()
-
-    def set_home_leases(self, lapsed, until_ns):
-        """Say when the leases of this region's homes end; see `Levels.set_home_leases`."""
-        self.levels.set_home_leases(lapsed, until_ns)
 
     @property
     def databases(self):
@@ -680,7 +676,7 @@ cdef class Frontend:
         self.leaders.check()
         found = []
         for key in keys:
-            target = self.routes.route_home(bytes_slice(key)) if writes else TARGET_HERE
+            target = self.routes.route_home(bytes_slice(key), False) if writes else TARGET_HERE
             if target == TARGET_HERE:
                 target = self.routes.route_key(bytes_slice(key), min(level, LEVEL_ALL))
             found.append(0 if target == TARGET_HERE else max(target, -1))

@@ -36,7 +36,7 @@ from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.peer_replies cimport (
     OUTCOME_BLOCKS, OUTCOME_NO_HOME, OUTCOME_UNROUTED, outcome_of,
 )
-from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
+from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE
 from everwrite.server.requests.routing.reservations cimport Reservations
 from everwrite.server.requests.routing.routes cimport FIRST_AWAY, TARGET_HERE, Routes, member_bit
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
@@ -362,7 +362,7 @@ cdef class Blocking:
         self.routes.leaders.check()
         cdef int target = TARGET_HERE
         if waiter.command.family == FAMILY_WRITE and self.routes.homes != NULL:
-            target = self.routes.route_home(bytes_slice(waiter.keys[0]))
+            target = self.routes.route_home(bytes_slice(waiter.keys[0]), waiter.level != LEVEL_ONE)
         if target == TARGET_HERE:
             target = self.routes.route_key(bytes_slice(waiter.keys[0]), waiter.level)
         return HERE if target == TARGET_HERE else target if target > 0 else NOWHERE

@@ -10,8 +10,8 @@ from everwrite.server.commands.resp.dispatch cimport Call, Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.routing.leaders cimport Leaders
-from everwrite.server.requests.routing.levels cimport Levels, is_data_command
-from everwrite.server.requests.routing.quorums cimport Quorums
+from everwrite.server.requests.routing.levels cimport HOME_HERE, Levels, is_data_command
+from everwrite.server.requests.routing.quorums cimport LEVEL_ONE, Quorums
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport Slice
 
@@ -20,7 +20,7 @@ cdef enum KeyVerdict:
     KEYS_ADMITTED = 0
     KEYS_CROSS_SETS = 1         # they are in different replica sets
     KEYS_CROSS_HOMES = 2
-    KEYS_AWAY = 3               # a written key has its home in another region
+    KEYS_AWAY = 3               # a written key has its home in another region, for all writes or for ordered ones
     KEYS_ABOVE_LEVEL = 4        # a key needs a stronger level than this node can give the command
     # Only for a `KeyUse`:
     KEYS_DECLARED = 5           # it is one of the command's own
@@ -42,11 +42,15 @@ cdef class KeyAdmission:
     cdef Leaders leaders
     cdef Quorums quorums
     cdef Routes routes
+    cdef int order_home         # of the command that `judge_declared` saw last; 0 unless a home orders it
 
     cdef inline int judge_declared(self, const Connection* c, const Command* command, const Parser* p) noexcept nogil:
         """A KeyVerdict on the stored keys that a parsed command of the connection declares."""
+        self.order_home = 0
+        if self.levels.is_ordered(command, p) and self.levels.level_of(c, command, p) != LEVEL_ONE:
+            self.order_home = self.levels.order_home(command, p)
         if not (self.quorums.sharded or self.levels.home_count or self.levels.across or c.session.across):
-            return KEYS_ADMITTED
+            return KEYS_AWAY if self.order_home > HOME_HERE else KEYS_ADMITTED
         return self._judge(c, command, p, NULL) if is_data_command(command, p) else KEYS_ADMITTED
 
     cdef inline int judge(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil:

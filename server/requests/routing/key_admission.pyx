@@ -6,7 +6,7 @@ from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begi
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection, is_bound
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP
-from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.levels cimport HOME_HERE, Levels
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, Placement
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport slice_equal
@@ -28,7 +28,10 @@ cdef class KeyAdmission:
         cdef int shards = self._judge_shards(command, p, use), homes, role
         if shards == KEYS_DECLARED or shards == KEYS_CROSS_SETS:
             return shards
-        homes = self._judge_homes(command, p, use) if self.levels.home_count else KEYS_ADMITTED
+        if use == NULL and self.order_home:
+            homes = KEYS_AWAY if self.order_home > HOME_HERE else KEYS_ADMITTED
+        else:
+            homes = self._judge_homes(command, p, use) if self.levels.home_count else KEYS_ADMITTED
         if homes != KEYS_CROSS_HOMES and self._exceeds_level(c, command, p, use):
             return KEYS_ABOVE_LEVEL
         if homes != KEYS_ADMITTED:

@@ -5,13 +5,20 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.key_map cimport KeyMap, KeyTable
-from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, arity_fits
+from everwrite.server.commands.handlers.order_classes cimport OrderClasses
+from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, FAMILY_WRITE, Command, arity_fits
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.connections.connection cimport Connection, capped_wait, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE
 from everwrite.util.coding cimport Slice
+
+cdef enum:
+    # Numbers of homes, as in home_table.py.
+    HOME_HERE = 1
+    HOME_ARRIVING = 2
+    OWNED = 0xffff                      # only in `orders`: all writes of the key go to one region
 
 
 cdef inline bint is_data_command(const Command* command, const Parser* parsed) noexcept nogil:
@@ -30,6 +37,10 @@ cdef class Levels:
     cdef int home_count
     cdef Buckets lapsed_homes           # the same once the leases of automatic homes have ended
     cdef int64_t homes_until_ns         # that moment, monotonic; 0: there are no such leases
+    cdef Buckets orders, lapsed_orders  # the same for ordered commands
+    cdef int order_count
+    cdef readonly OrderClasses classes
+    cdef public int crossed             # a bit for each database of the ordered commands whose keys had several homes
     cdef readonly KeyMap key_map
     cdef KeyTable databases[1]          # a copy of its table, at an address that never changes
     cdef int64_t timeout_ns
@@ -61,6 +72,19 @@ cdef class Levels:
             return self.lapsed_homes.level(key)
         return self.homes.level(key)
 
+    cdef inline int order_home_of(self, Slice key) noexcept nogil:
+        """The number of the home of a key's ordered commands, as of now; 0 or OWNED if they are like other writes."""
+        if self.homes_until_ns and monotonic_ns() >= self.homes_until_ns:
+            return self.lapsed_orders.level(key)
+        return self.orders.level(key)
+
+    cdef inline bint is_ordered(self, const Command* command, const Parser* parsed) noexcept nogil:
+        """Whether a command needs an order, and some keys have a home for that."""
+        return (
+            self.order_count and is_data_command(command, parsed) and command.family == FAMILY_WRITE
+            and self.classes.is_ordered(command, parsed.args, parsed.count)
+        )
+
     cdef inline bint is_away(self, Slice key) noexcept nogil:
         """Whether this node may not write a key now, because of its home."""
         return self.home_of(key) > 1
@@ -83,6 +107,8 @@ cdef class Levels:
 
     # The strongest level that the buckets say for a command's keys; keys in none, or no keys: the default.
     cdef int level_by_keys(self, const Command* command, const Parser* parsed) noexcept nogil
+    # The number of the home that orders a command's keys; 0: none. Keys with several homes wait until these are one.
+    cdef int order_home(self, const Command* command, const Parser* parsed) noexcept nogil
     # Whether a command writes, and has keys with different home regions.
     cdef bint crosses_homes(self, const Command* command, const Parser* parsed) noexcept nogil
     # Whether a command writes a key whose home is another region.

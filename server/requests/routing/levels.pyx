@@ -2,29 +2,38 @@
 
 cimport cython
 from libc.stdint cimport int64_t
-from libc.string cimport strcmp
+from libc.stdlib cimport free
+from libc.string cimport memcpy, strcmp
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, REGION_TAG_MASK, database_number, database_of
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.server.commands.handlers.order_classes cimport OrderClasses
 from everwrite.server.commands.resp.dispatch cimport (
-    FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
+    FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, command_of, keys_begin, keys_next,
 )
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
-from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Slice, buffer_slice
+from everwrite.util.arguments cimport bytes_slice, bytes_slices
+from everwrite.util.coding cimport Slice, buffer_slice, slice_of
+
+from everwrite.crdt.database_keys import database_prefix
+
+cdef bytes _DATABASE_PREFIX = database_prefix(1)
+cdef const char* DATABASE_PREFIX = _DATABASE_PREFIX
 
 
 @cython.final
 cdef class Levels:
     """The default level, the levels and home regions of buckets, and the request timeout."""
 
-    def __cinit__(self, Leaders leaders not None, Watchdog watchdog not None):
+    def __cinit__(self, Leaders leaders not None, Watchdog watchdog not None, OrderClasses classes not None):
+        self.classes = classes
         self.leaders = leaders
         self.watchdog = watchdog
         self.configure(LEVEL_LOCAL_QUORUM, {}, 2.0)
@@ -44,18 +53,30 @@ cdef class Levels:
         self.across = max([int(consistency)] + [int(level) for level in buckets.values()]) > LEVEL_ALL
         self.timeout_ns = <int64_t>(timeout_seconds * 1e9)
 
-    def set_homes(self, homes):
+    def set_homes(self, homes, orders=None):
         """Say which keys are written in which region, by prefix: 1 in this one, a higher number in another.
 
         2 stands for this one while it may not write yet, and 0 for every region, also within a prefix that has a home.
+        `orders` says the same of ordered commands.
         """
-        self.homes = Buckets(homes)
-        self.home_count = self.homes.count
+        self.homes, self.orders = Buckets(homes), Buckets(orders or {})
+        self.home_count, self.order_count = self.homes.count, self.orders.count
 
-    def set_home_leases(self, lapsed, int64_t until_ns):
-        """Use `lapsed` instead of the homes from `until_ns` on, a time of `time.monotonic_ns`; 0: never."""
-        self.lapsed_homes = Buckets(lapsed)
+    def set_home_leases(self, homes, orders, int64_t until_ns):
+        """Use these tables from `until_ns` on, a time of `time.monotonic_ns`; 0: never."""
+        self.lapsed_homes, self.lapsed_orders = Buckets(homes), Buckets(orders)
         self.homes_until_ns = until_ns
+
+    def home_to_order(self, words, int database):
+        """The `order_home` of a command with stored keys, in the database with this id; 0 unless it is ordered."""
+        cdef Parser parsed
+        if self.order_count == 0 or not words:
+            return 0
+        parsed.args, parsed.count, parsed.database = bytes_slices(words), len(words), database
+        cdef const Command* command = command_of(parsed.args, parsed.count)
+        cdef int home = self.order_home(command, &parsed) if self.is_ordered(command, &parsed) else 0
+        free(parsed.args)
+        return home
 
     def level_of_keys(self, keys):
         """The level of a command on these keys that names none: the strongest that one of them asks for."""
@@ -74,6 +95,30 @@ cdef class Levels:
             level = self.buckets.level(walk.key)
             strongest = max(strongest, level if level else self.default_level)
         return strongest if strongest else self.default_level
+
+    cdef int order_home(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
+        cdef int each, home = 0, databases = 0, number = database_number(parsed.database)
+        cdef bint crosses = False
+        cdef char prefix[DATABASE_PREFIX_BYTES]
+        while keys_next(&walk):
+            if walk.position == 0 and number:
+                # A script without keys belongs to its database.
+                if self.databases.ids[number] & REGION_TAG_MASK:
+                    return 0
+                memcpy(prefix, DATABASE_PREFIX, sizeof(prefix))
+                prefix[sizeof(prefix) - 1] = number
+                walk.key = slice_of(prefix, sizeof(prefix))
+            each = self.order_home_of(walk.key)
+            if each == OWNED:
+                return 0
+            crosses |= each and home and each != home
+            home = home or each
+            if each and not command.only_key:
+                databases |= 1 << database_number(database_of(walk.key))
+        if crosses:
+            self.crossed |= databases
+        return HOME_ARRIVING if crosses else home
 
     cdef bint crosses_homes(self, const Command* command, const Parser* parsed) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)

@@ -59,7 +59,7 @@ cdef class Routes:
     cdef bint catching_up
     cdef Lack lack
     cdef int home                   # the number of the home that it has to go to, or wait for; else 0
-    cdef bint homed                 # that, or it writes under this region's lease
+    cdef bint homed                 # that, or it needs this region to stay the home
 
     # The member that runs a command, or a Target. `tried`: bit mask of the members that have refused it. What is going
     # to be refused for its form stays here. `Leaders.check` has to precede it.
@@ -72,11 +72,13 @@ cdef class Routes:
     # As `route`, for a read of one key.
     cdef int route_key(self, Slice key, int level) noexcept nogil
     # The member that writes a key in its home region, TARGET_LATER, or TARGET_HERE if this region may write it.
-    cdef int route_home(self, Slice key) noexcept nogil
+    cdef int route_home(self, Slice key, bint ordered) noexcept nogil
 
     cdef inline bint has_one_leader(self, size_t home) noexcept nogil:
         return home < self.home_count and self.homes[home].members != NULL and self.homes[home].bits == 0
 
+    cdef int _member_at(self, size_t home, Slice key) noexcept nogil
+    cdef int _to_order_home(self, const Command* command, const Parser* p, int home) noexcept nogil
     cdef int _to_home(self, const Command* command, const Parser* p, bint follows) noexcept nogil
     cdef int _to_coordinator(self, const Command* command, const Parser* p, uint64_t tried) noexcept nogil
     cdef int _to_leader(self, const Command* command, const Parser* p, int level, uint64_t tried) noexcept nogil

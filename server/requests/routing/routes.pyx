@@ -13,8 +13,8 @@ from everwrite.server.commands.resp.dispatch cimport (
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport FLAG_FOLLOWS, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport NO_MEMBER, ROLE_CATCHING_UP, Leaders
-from everwrite.server.requests.routing.levels cimport Levels, is_data_command
-from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Placement
+from everwrite.server.requests.routing.levels cimport HOME_HERE, OWNED, Levels, is_data_command
+from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, MEMBERS_MAX, PARTITION_ANY, Placement
 from everwrite.util.coding cimport Slice
 
 
@@ -72,7 +72,7 @@ cdef class Routes:
 
     cdef int route(self, const Command* command, const Parser* p, int level, int flags, uint64_t tried) noexcept nogil:
         cdef bint split
-        cdef int target
+        cdef int target, home = 0
         self.partition = PARTITION_ANY
         self.key_count = self.home = 0
         self.catching_up = self.homed = False
@@ -89,7 +89,13 @@ cdef class Routes:
         if command.run == NULL and command.creates:
             # Python routes its own writes. In a batch they would leave no record, so reply recovery would repeat them.
             return TARGET_HERE
-        if self.levels.home_count and self.homes != NULL and command.run != NULL:
+        if self.levels.order_count and self.homes != NULL and command.run != NULL and level != LEVEL_ONE:
+            if flags & FLAG_FOLLOWS or self.levels.is_ordered(command, p):
+                home = self.levels.order_home(command, p)
+        if home:
+            if (target := self._to_order_home(command, p, home)) != TARGET_HERE:
+                return target
+        elif self.levels.home_count and self.homes != NULL and command.run != NULL:
             if (target := self._to_home(command, p, flags & FLAG_FOLLOWS)) != TARGET_HERE:
                 return target
         if self.leaders.governs(level, flags) and is_data_command(command, p):
@@ -131,13 +137,26 @@ cdef class Routes:
             return TARGET_GONE
         return _first(self.members + partition * COORDINATORS_MAX, self.reachable)
 
-    cdef int route_home(self, Slice key) noexcept nogil:
-        cdef size_t number = self.levels.home_of(key)
-        if number <= 1:
+    cdef int route_home(self, Slice key, bint ordered) noexcept nogil:
+        cdef int home = self.levels.order_home_of(key) if ordered and self.levels.order_count else 0
+        return self._member_at(home if 0 < home < OWNED else self.levels.home_of(key), key)
+
+    cdef int _member_at(self, size_t home, Slice key) noexcept nogil:
+        if home <= HOME_HERE:
             return TARGET_HERE
-        if number >= self.home_count or self.homes[number].members == NULL:
+        if home >= self.home_count or self.homes[home].members == NULL:
             return TARGET_LATER
-        return self.homes[number].members[self.quorums.partition_among(key, self.homes[number].bits)]
+        return self.homes[home].members[self.quorums.partition_among(key, self.homes[home].bits)]
+
+    cdef int _to_order_home(self, const Command* command, const Parser* p, int home) noexcept nogil:
+        cdef KeyWalk walk = keys_begin(command, p.args, p.count)
+        cdef int target = TARGET_HERE
+        self.homed = True
+        while home != HOME_HERE and keys_next(&walk):
+            if self.key_count == 0:
+                target, self.home = self._member_at(home, walk.key), home
+            self.key_count += 1
+        return target
 
     cdef int _to_home(self, const Command* command, const Parser* p, bint follows) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, p.args, p.count)
@@ -147,12 +166,12 @@ cdef class Routes:
         if not (writes or follows):
             return TARGET_HERE
         while keys_next(&walk):
-            each = self.route_home(walk.key)
+            each = self.route_home(walk.key, False)
             split |= count > 0 and each != target
             count += 1
             if target == TARGET_HERE and each != TARGET_HERE:
                 target, home = each, self.levels.home_of(walk.key)
-            self.homed |= self.levels.homes_until_ns != 0 and self.levels.lapsed_homes.level(walk.key) > 1
+            self.homed |= self.levels.homes.level(walk.key) != 0
         if home == 0 or not (self.levels.writes_away(command, p) if writes else not split):
             return TARGET_HERE
         self.key_count, self.home, self.homed = count, home, True
