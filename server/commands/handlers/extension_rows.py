@@ -4,12 +4,12 @@ from typing import Final
 
 from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.internal import erasures, loading, overriding, rest_commands
-from everwrite.server.commands.handlers.merges import Merge, Outcome
+from everwrite.server.commands.handlers.merges import Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import TTL_OPTIONS, Native, Row, key, key_range
 
 _KEEPS_SIBLINGS: Final = Merge(Outcome.SIBLINGS, "Replaces the values that it has seen; concurrent values all remain.")
 _RIGHTS: Final = Merge(Outcome.COMMUTES, "Regions spend their own rights, so the bound holds across regions.")
-_LOADS: Final = Merge(Outcome.ENCLOSED, "Removes what it has seen; each write merges by its type's rule.")
+_LOADS: Final = Merge(Outcome.ENCLOSED, "Removes what it has seen; each write merges by its rule.").at(Order.LOCAL)
 
 ROWS: tuple[Row, ...] = (
     Row("ew.type", 2, "readonly fast", "", "0.1.0", "Get the CRDT type of a key", syntax="key",

@@ -22,6 +22,7 @@ _FLUSH = "ASYNC replies when the keys are gone, like SYNC. Not atomic above 10,0
 _PATTERNS = "In a sharded region, the keys that BY and GET name need the hash tag of the sorted key."
 _RUN: Final = Native("key_commands")
 _SORT: Final = "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC|DESC] [ALPHA]"
+_CREATES: Final = merges.IF_ABSENT.but("REPLACE", merges.REPLACES)
 _MOVES_KEY: Final = Merge(Outcome.RACE, "Deletes the source and replaces the target; two regions can both do so.")
 _EXPIRE: Final = merges.LAST_TTL.but("GT", merges.GREATEST).but("LT", merges.LEAST)
 
@@ -108,7 +109,7 @@ ROWS: tuple[Row, ...] = (
         differs=_COPIES_VALUE),
     Row("copy", -3, "write denyoom atomic names_databases", "@keyspace", "6.2.0",
         "Copy a key, also to another database", syntax="source destination [DB index] [REPLACE]",
-        keys=(key(1, "RO access"), key(2, "OW update")), run=_KEYSPACE, merge=merges.REPLACES, event=_copy_events),
+        keys=(key(1, "RO access"), key(2, "OW update")), run=_KEYSPACE, merge=_CREATES, event=_copy_events),
     Row("move", 3, "write fast atomic names_databases", "@keyspace", "1.0.0", "Move a key to another database",
         syntax="key index", keys=(key(1, "RW access update"),), run=_KEYSPACE, merge=_MOVES_KEY, event=_rename_events,
         differs=_COPIES_VALUE),
@@ -127,7 +128,7 @@ ROWS: tuple[Row, ...] = (
         differs="The bytes may differ: values are not packed or compressed."),
     Row("restore", -4, "write denyoom", "@keyspace @dangerous", "2.6.0", "Create a key from a serialized value",
         syntax="key milliseconds payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ count]",
-        keys=(key(1, "OW update"),), run=dumping.restore, shortcut=Native("dump_shortcuts"), merge=merges.REPLACES,
+        keys=(key(1, "OW update"),), run=dumping.restore, shortcut=Native("dump_shortcuts"), merge=_CREATES,
         event=_restore_events,
         differs="IDLETIME and FREQ have no effect. Consumers of a stream count as seen now. No types of modules."),
     Row("object", -2, "no_touch", "", "2.2.3", "Inspect a key"),

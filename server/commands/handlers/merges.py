@@ -89,5 +89,6 @@ LAST_TTL: Final = Merge(Outcome.ORDERED, "The last change of the TTL wins.")
 FIELDS: Final = Merge(Outcome.ORDERED, "Writes to different fields all survive; for one field the last writer wins.")
 SCORES: Final = Merge(
     Outcome.ORDERED,
-    "An add wins over a concurrent remove. The last score wins, or with NX the first, and increments add to it.",
+    "An add wins over a concurrent remove. The last score wins, and increments add to it.",
+    (("NX", Merge(Outcome.RACE, "It can succeed in two regions; then the first score wins.")), ("XX", IF_PRESENT)),
 )

@@ -3,7 +3,7 @@
 from typing import Final
 
 from everwrite.server.commands.handlers import merges
-from everwrite.server.commands.handlers.merges import Merge, Outcome
+from everwrite.server.commands.handlers.merges import Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key_count
 from everwrite.server.commands.scripting import commands
 
@@ -18,13 +18,13 @@ _LIBRARIES: Final = Merge(Outcome.ORDERED, "For one library the last writer wins
 
 ROWS = (
     Row("eval", -3, f"{WRITES} script_body", "@scripting", "2.6.0", "Run a Lua script",
-        syntax="script numkeys [key...] [argument...]", keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED,
+        syntax="script numkeys [key...] [argument...]", keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED.at(Order.SCRIPT),
         differs=LIMITS),
     Row("evalsha", -3, f"{WRITES} script_sha", "@scripting", "2.6.0", "Run a Lua script by its SHA-1",
-        syntax="sha1 numkeys [key...] [argument...]", keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED,
+        syntax="sha1 numkeys [key...] [argument...]", keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED.at(Order.SCRIPT),
         differs=LIMITS),
     Row("fcall", -3, f"{WRITES} function_call", "@scripting", "7.0.0", "Call a function",
-        syntax="function numkeys [key...] [argument...]", keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED,
+        syntax="function numkeys [key...] [argument...]", keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED.at(Order.HOME),
         differs=LIMITS),
     Row("eval_ro", -3, f"{READS} script_body", "@scripting", "7.0.0", "Run a Lua script that does not write",
         syntax="script numkeys [key...] [argument...]", keys=READ_KEYS, run=RUN,

@@ -143,6 +143,10 @@ _STANDBY: Final = _Kind(
 _ELSEWHERE: Final = _Kind(
     "refuse or forward", _word("refuse", "forward"), "refuse", "what the regions outside `regions` do with a request"
 )
+_ORDERING: Final = _Kind(
+    "home or local", _word("home", "local"), "that of the database, the cluster or the node",
+    "where commands that need an order run: at their home, or in the client's region, where they can conflict",
+)  # fmt: skip
 KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("buckets", "policy"): _Kind(
         f"one of {', '.join(POLICIES)}, {NO_POLICY}", _word(*POLICIES, NO_POLICY), "the node's, or `lww`",
@@ -171,6 +175,9 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "a region", _of_node, "none",
         "the home of the existing keys when the prefix becomes regional; set it together with `scope`",
     ),
+    ("buckets", "ordering"): _ORDERING,
+    ("databases", "ordering"): _ORDERING,
+    ("replication", "ordering"): _ORDERING._replace(default="the node's `ordering`"),
     ("buckets", "regions"): _REGIONS,
     ("buckets", "standby"): _STANDBY,
     ("buckets", "elsewhere"): _ELSEWHERE,
@@ -277,7 +284,7 @@ def _kind_of(path: str) -> _Kind:
     kind = KINDS.get((section, setting))
     if kind is None or bool(name) != (section in NAMED) or len(name) > PREFIX_CHARACTERS_MAX:
         raise ConfigError(f"{path[:100]}: there is no such setting; {_advice(path[:100])}")
-    first = 0 if setting.startswith("maxmemory") else 1
+    first = 0 if setting.startswith(("maxmemory", "ordering")) else 1
     if section == "databases" and name not in map(str, range(first, DATABASES)):
         why = "there is no such database"
         if name == "0":

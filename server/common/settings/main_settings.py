@@ -12,7 +12,7 @@ MAIN_NODE_SETTINGS: Final = (
 )  # fmt: skip
 MAIN_CLUSTER_SETTINGS: Final = (
     "memory.maxmemory", "memory.maxmemory-policy", "buckets.PREFIX.scope", "buckets.PREFIX.policy",
-    "buckets.PREFIX.regions", "databases.NUMBER.scope", "databases.NUMBER.home",
+    "buckets.PREFIX.regions", "buckets.PREFIX.ordering", "databases.NUMBER.scope",
 )  # fmt: skip
 
 _ORDER: Final = [

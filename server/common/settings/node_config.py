@@ -279,6 +279,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         LevelName,
         msgspec.Meta(description="Default consistency level, for keys whose bucket sets none."),
     ] = "LOCAL_QUORUM"
+    ordering: Annotated[
+        Literal["home", "local"],
+        msgspec.Meta(
+            description="Where locks, pops, scripts and other commands that need an order run, unless a cluster "
+            "setting says otherwise: at their home, or in the client's region, where they can conflict."
+        ),
+    ] = "home"
     buckets: Annotated[
         tuple[Bucket, ...],
         msgspec.Meta(

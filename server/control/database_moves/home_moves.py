@@ -72,7 +72,8 @@ class HomeMoves(Runner):
         await self._mover.revert(move, force=bool(_silent(answers, answers)))
 
     def _unfinished(self) -> list[Move]:
-        return [move for move, _ in self._homes.table.moves() if move.cut is None]
+        table = self._homes.table
+        return [move for move in (*(each for each, _ in table.moves()), *table.order_moves()) if move.cut is None]
 
     def _forced_with(self, move: Move) -> tuple[str, ...]:
         """The regions of a forced move. Force expires, since a skipped region may have been writing for long."""

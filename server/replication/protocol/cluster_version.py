@@ -74,6 +74,11 @@ class ClusterVersion:
         else:
             self._waiting.append((release, enable))
 
+    def may_begin(self, release: Release) -> bool:
+        """Whether `release` applies, or this is a new cluster in which only nodes of it have met so far."""
+        is_new = self.current.basis is Basis.NEW and not self._joins
+        return self.current.release >= release or (is_new and min([RELEASE, *self._peer_releases()]) >= release)
+
     def finalize(self, now: float) -> None:
         """Raise the version of all nodes to this release. The caller has checked that they run it."""
         self._advance(now, Version(RELEASE, Basis.FINALIZED, self.current.has_old_sketches))

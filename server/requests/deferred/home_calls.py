@@ -37,7 +37,7 @@ class HomeCalls:
         Raises `Unavailable` (nothing was done), and `WriteTimeout` when it may have been done.
         """
         forwarder, keys = self.forwarder, keys_of(command.words)
-        while (home := self.homes.home_of_all(keys)) is not None:
+        while (home := forwarder.home_for(command.words, command.level, command.database)) is not None:
             if trio.current_time() >= deadline:
                 raise forwarder.failure(keys)
             if home != self.homes.region and not forwarder.is_paused(home):

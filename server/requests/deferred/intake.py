@@ -223,7 +223,7 @@ class Intake:
 
     async def _serve_homed(self, payload: bytes, seconds: float) -> bytes:
         """Run a homed write of release 0.6. Empty: it was not run, because this region may not write it."""
-        is_away = self.home_of(msgspec.msgpack.decode(payload, type=Command).words) is not None
+        is_away = self.home_of(msgspec.msgpack.decode(payload, type=Command)) is not None
         return b"" if is_away else await self._serve_region(payload, seconds)
 
     async def _serve_region(self, payload: bytes, seconds: float) -> bytes:
@@ -237,7 +237,7 @@ class Intake:
             return True
         if self._elsewhere is not None and self._elsewhere.takes(words):
             return True
-        return not self._forwarder.is_enabled and self.home_of(words) is not None
+        return not self._forwarder.is_enabled and self._forwarder.home_for(words, level) is not None
 
     def _split(self, command: Command, *, isolate: bool = False) -> Split | None:
         """Split by node and home. None: the command is not divisible.
@@ -275,7 +275,7 @@ class Intake:
         )
 
     async def _route_part(self, command: Command, deadline: float) -> Answer:
-        if self._forwarder.is_enabled and self.home_of(command.words) is not None:
+        if self._forwarder.is_enabled and self.home_of(command) is not None:
             try:
                 answer = await self._stages.home_calls.send(self._stages.bounded(command, deadline), deadline)
             except EverwriteError as error:

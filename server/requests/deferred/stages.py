@@ -62,9 +62,9 @@ class Stages:
     is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
     admit_quorum: Callable[[Sequence[bytes], float], None] = lambda _keys, _deadline: None  # see `ResidencyGate`
 
-    def home_of(self, words: Sequence[bytes]) -> str | None:
-        """The region that a command has to wait for, or go to, since it writes keys whose home that is."""
-        return self.homes.home_of_all(keys_of(words)) if is_write(words) else None
+    def home_of(self, command: Command) -> str | None:
+        """The region that a command has to wait for, or go to."""
+        return self.home_calls.forwarder.home_for(command.words, command.level, command.database)
 
     def bounded(self, command: Command, deadline: float) -> Command:
         """A command for another node, which at SERIAL must not run it after this one has given up."""
@@ -116,7 +116,7 @@ class Stages:
 
     async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
         words, writes, origin = command.words, is_write(command.words), command.origin
-        if self.home_of(words) is not None:
+        if self.home_of(command) is not None:
             return await self.home_calls.send(self.bounded(command, deadline), deadline)
         try:
             await self.sessions.reach(merge(origin.after, *origin.contexts.values()), (), deadline)

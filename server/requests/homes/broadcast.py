@@ -16,12 +16,13 @@ from everwrite.server.requests.rpc.rpc import Hedge, Hedged, Request, call_peers
 if TYPE_CHECKING:
     from everwrite.server.requests.rpc.remote import Remote
 
-__all__ = ["DRAIN_END", "LEASES", "MOVES", "Answers", "Broadcast"]
+__all__ = ["DRAIN_END", "LEASES", "MOVES", "USE", "Answers", "Broadcast"]
 
 # Topics.
 MOVES: Final = 1
 LEASES: Final = 2
 DRAIN_END: Final = 3
+USE: Final = 4
 
 
 class _Envelope(msgspec.Struct, array_like=True, frozen=True):

@@ -22,7 +22,7 @@ __all__ = ["DrainSwitch"]
 
 
 class DrainSwitch:
-    """`leave_stand_in` is that of `DrainEnd`, and `violation` that of `Planner`."""
+    """`leave_stand_in` is that of `DrainEnd`, `violation` that of `Planner`, and `leave` that of `OrderSteward`."""
 
     def __init__(
         self,
@@ -31,9 +31,10 @@ class DrainSwitch:
         *,
         leave_stand_in: Callable[[Move, str, bool], Awaitable[str]],
         violation: Callable[[Change], str],
+        leave: Callable[[str, str], Awaitable[None]],
     ) -> None:
         self._store, self._homes, self._table = store, homes, homes.table
-        self._leave_stand_in, self._violation = leave_stand_in, violation
+        self._leave_stand_in, self._violation, self._leave = leave_stand_in, violation, leave
 
     async def drain(
         self, region: str, to: str | None, *, force: bool = False, warn: Callable[[str], object] = lambda _text: None
@@ -45,6 +46,10 @@ class DrainSwitch:
         Raises `Unavailable`: then nothing is different.
         """
         self.check_drain(region, to)
+        # After a forced drain, the region moves these homes itself, or they fail over.
+        with suppress(*[EverwriteError] * force):
+            if to is not None:
+                await self._leave(region, to)
         before = self._table.drained().get(region)
         move = Move(b"", take_timestamp(self._store), self._store.store_id, to, {}, region)
         try:

@@ -2,6 +2,7 @@
 
 Its rows are buckets, databases and regional instances. The configuration gives each its stored prefixes and its first
 owner, and the newest move (moves.py) overrides that. A drained region writes nothing: its stand-in does.
+Order rows (order_table.py) give a home only to the ordered commands of their keys.
 
 Each node stores the moves that it was told in its own system entries, so that they survive a restart and replicate.
 """
@@ -30,18 +31,17 @@ from everwrite.crdt.need import Guard
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.common.settings.instance_settings import Instance
+from everwrite.server.common.settings.ordering import UNORDERED
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes, missing_positions, stable_positions
-from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, is_of_instance
+from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, is_of_instance, is_order, keys_prefix
+from everwrite.server.requests.homes.order_table import ARRIVING, HERE, OWNED, OrderRows, order_routes
 
 __all__ = ["ARRIVING", "HERE", "HomeTable", "Layout", "Stage"]
 
 _ENTRIES: Final = b"home/"
 _DRAINS: Final = b"drain/"
-# The numbers of homes: this region, or no home at all; this one, but not yet; others follow.
-HERE: Final = 1
-ARRIVING: Final = 2
 
 T = TypeVar("T")
 # A fence is adopted and closed as a whole. In between each fenced store ends it, and each store is repaired.
@@ -85,6 +85,11 @@ class HomeTable:
         self._moves = {prefix: Move(prefix, 0, 0, name, {}) for prefix, name in configured.items()}
         self._drains: dict[str, Move] = {}
         self._routes: dict[bytes, int] = {}
+        self.ordering = UNORDERED  # it applies from the next `refresh`
+        self.order_rows = OrderRows(UNORDERED, (), (), (), ())
+        # The number of the home of each stored prefix's ordered commands, now and from `expires_at` on.
+        self.orders: Mapping[bytes, int] = {}
+        self.lapsed_orders: Mapping[bytes, int] = {}
         self._entries: dict[bytes, bytes] = {}
         self.names: list[str] = []  # of the homes, by their numbers
         self._buckets = self._lapsed = Buckets({})
@@ -138,6 +143,11 @@ class HomeTable:
         """The same of keys that are written together."""
         return next((home for key in keys if (home := self.home_of(key)) is not None), None)
 
+    def order_home_of(self, keys: Iterable[bytes]) -> str | None:
+        """The same for an ordered command, if no region executes all writes of its keys."""
+        numbers = map(Buckets(self.lapsed_orders if self._clock() >= self.expires_at else self.orders).level_of, keys)
+        return next((self.names[number] for number in numbers if HERE < number < OWNED), None)
+
     def has_own(self, key: bytes) -> bool:
         """Whether a key is regional, or its bucket or database has a home."""
         return self._buckets.level_of(key) > 0 or self.has_database_home(key)
@@ -155,14 +165,21 @@ class HomeTable:
 
     def moves_of(self, keys: Iterable[bytes]) -> list[Move | None]:
         """The move that governs each stored key."""
-        rows = [None, *self._rows().values()]
+        rows = [None, *(move for move in self._rows().values() if not is_order(move.prefix))]
         places = Buckets(self._by_stored_prefix({move.prefix: at for at, move in enumerate(rows) if move}, 0))
         return [rows[places.level_of(key)] for key in keys]
+
+    def homes_of(self, keys: Sequence[bytes]) -> list[Move]:
+        """The moves that a command on these keys waits for: those of their owners, or else their order rows."""
+        if owners := [move for move in self.moves_of(keys) if move and move.region]:
+            return owners
+        rows = {self.order_rows.row_of(key) for key in keys} if self.orders else set()
+        return [self.newest(prefix) for prefix in rows if prefix is not None]
 
     def obstacle(self, keys: Iterable[bytes]) -> str:
         """Why this region, the home of some of these keys, may not write them yet."""
         keys = list(keys)
-        homes = [move for move in self.moves_of(keys) if move]
+        homes = self.homes_of(keys)
         paused = tuple(self.layout.paused)
         if any(map(self.has_late_writes, homes)):
             return "the leader of the key may have late writes of a former home (see `everwrite status`)"
@@ -175,6 +192,10 @@ class HomeTable:
                 f"{self.region} has restarted, and too few regions have confirmed that it is still the home of the "
                 "key (see `everwrite status`)"
             )
+        if self.orders and not any(self.moves_of(keys)) and any(map(self.order_rows.is_vacant, keys)):
+            return "ordered commands get their home once all regions are reachable"
+        if len({move.region for move in homes}) > 1:
+            return "its keys have different homes, which are being united"
         return f"{self.region} is becoming the home of the key, but still lacks writes from other regions"
 
     # -- moves ------------------------------------------------------------------------------------
@@ -194,7 +215,7 @@ class HomeTable:
 
     def begin(self, prefix: bytes, region: str | None, timestamp: int, *, fenced: bool) -> Move:
         """The next move of a prefix, unfinished. `fenced`: keep the current owner's late writes apart."""
-        before = self.newest(prefix)
+        before, fenced = self.newest(prefix), fenced and not is_order(prefix)
         fences = [msgspec.structs.replace(each, ends=self._ends_of(before, each)) for each in self.open_fences(before)]
         # A new row takes its keys from the row around it.
         writer = self.writer_of((self.moves_of([prefix])[0] if before.region is None else None) or before)
@@ -226,7 +247,7 @@ class HomeTable:
         if move.has_witness:
             return True
         plan = self.residency.plan
-        return not all(plan.can_relay(move.prefix, home, each, region) for each in move.voters)
+        return not all(plan.can_relay(keys_prefix(move.prefix), home, each, region) for each in move.voters)
 
     def measured_regions(self, move: Move) -> list[str]:
         """The regions that `must_be_in_sync` to follow the home of a move."""
@@ -240,7 +261,19 @@ class HomeTable:
     def moves(self) -> list[tuple[Move, bool]]:
         """The newest move of each bucket and database, and whether this region may write such keys now."""
         listed = sorted(prefix for prefix in self.numbers if prefix and not is_of_instance(prefix))
-        return [(self._moves[prefix], self.numbers[prefix] == HERE) for prefix in listed]
+        return [(self._moves[prefix], self.numbers[prefix] == HERE) for prefix in listed if not is_order(prefix)]
+
+    def order_moves(self) -> list[Move]:
+        """The newest move of each order row, as of the last `refresh`."""
+        return [self._moves[prefix] for prefix, _ in self.order_rows.regions]
+
+    def serves(self, move: Move) -> bool:
+        """Whether this region may write under the newest move of a row now."""
+        return self.numbers.get(move.prefix) == HERE
+
+    def may_store(self, region: str, prefix: bytes) -> bool:
+        """Whether the residency rules let a region be the home of a row."""
+        return self.residency.keeps(region, keys_prefix(prefix))
 
     def known(self) -> list[Move]:
         """The newest move of each prefix and drain of each region, without the configured homes."""
@@ -409,7 +442,7 @@ class HomeTable:
         if entries != self._entries:
             self._entries = entries
             self.learn(msgspec.msgpack.decode(entry, type=Move) for entry in entries.values())
-        before = self.numbers, self._routes, self._automatic, self.expires_at, self.guards
+        before = self.numbers, self._routes, self._automatic, self.expires_at, self.guards, self.orders
         rows, stand_in = self._rows(), self.drained().get(self.region, "")
         self.names = ["", self.region, self.region]
         self.names += sorted({stand_in, *map(self.writer_of, rows.values())} - {"", self.region})
@@ -421,10 +454,24 @@ class HomeTable:
         self.expires_at = min((self.leases[prefix][1] for prefix in self._leased), default=math.inf)
         self._routes, guards = self._routes_of(self.numbers), {p: [*self._guards_of(m)] for p, m in rows.items()}
         self.guards = self._by_stored_prefix(guards, []) if any(guards.values()) else {}
-        if before == (self.numbers, self._routes, self._automatic, self.expires_at, self.guards):
+        self._refresh_orders(rows)
+        if before == (self.numbers, self._routes, self._automatic, self.expires_at, self.guards, self.orders):
             return False
         self._buckets, self._lapsed = Buckets(self._routes), Buckets(self.lapsed_routes())
         return True
+
+    def _refresh_orders(self, rows: Mapping[bytes, Move]) -> None:
+        owners = {prefix: move.region != "" for prefix, move in rows.items() if not is_order(prefix)}
+        generations = tuple(each for it, stored in self.layout.instances.items() if it.is_global for each in stored)
+        owned = dict.fromkeys(generations, False) | self._by_stored_prefix(owners, True)
+        owned |= dict.fromkeys(self.layout.paused, True)
+        regions = {prefix: rows[prefix].region or "" for prefix in sorted(filter(is_order, rows))}
+        rules = (self.residency.plan.serving, self.residency.plan.new) if self.residency.active else ()
+        self.order_rows = OrderRows(self.ordering, (*regions.items(),), rules, (*owned.items(),), generations)
+        self.orders, self.lapsed_orders = (
+            order_routes(self.order_rows, tuple(ARRIVING if each in lapsed else self.numbers[each] for each in regions))
+            for lapsed in ((), self._leased)
+        )
 
     def routes(self) -> dict[bytes, int]:
         """The number of the home of each stored prefix, as of the last `refresh`; 0 if it has none."""
@@ -445,6 +492,7 @@ class HomeTable:
         return rows | {p: m for p, m in self._moves.items() if m.region is not None or not self._has_arrived(m)}
 
     def _routes_of(self, numbers: Mapping[bytes, int]) -> dict[bytes, int]:
+        numbers = {prefix: each for prefix, each in numbers.items() if not is_order(prefix)}
         if not (self.layout.paused or any(each != HERE or not is_of_instance(p) for p, each in numbers.items())):
             return {}
         # A cleared home still hides those of shorter prefixes, but its keys are global again.
@@ -464,7 +512,7 @@ class HomeTable:
     def _number(self, move: Move, stand_in: str) -> int:
         if self._is_moving(move):
             return ARRIVING
-        region = self.writer_of(move) or stand_in
+        region = self.writer_of(move) or stand_in * (not is_order(move.prefix))
         if region and region != self.region:
             return self.names.index(region, ARRIVING + 1)
         waits = (

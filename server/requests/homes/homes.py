@@ -56,9 +56,9 @@ class Homes:
     """Keeps `table` current, and serves the moves that other nodes send.
 
     `regions()` gives the other regions with their reachable nodes, `neighbours()` all other nodes of this one, and
-    `data_nodes(region)` those of a region that was not expelled. `changed` gets `HomeTable.routes`. `leases_changed`
-    gets `HomeTable.lapsed_routes` and the `get_monotonic_ns` from which they apply, or 0 for never. `joined` is called
-    after a write to the store.
+    `data_nodes(region)` those of a region that was not expelled. `changed` gets the table's `routes` and `orders`.
+    `leases_changed` gets their lapsed forms and the `get_monotonic_ns` from which these apply, or 0 for never. `joined`
+    is called after a write to the store.
     """
 
     def __init__(
@@ -72,8 +72,8 @@ class Homes:
         regions: Callable[[], Mapping[str, Sequence[str]]],
         neighbours: Callable[[], Sequence[str]],
         data_nodes: Callable[[str], Sequence[str]],
-        changed: Callable[[Mapping[bytes, int]], object],
-        leases_changed: Callable[[Mapping[bytes, int], int], object],
+        changed: Callable[[Mapping[bytes, int], Mapping[bytes, int]], object],
+        leases_changed: Callable[[Mapping[bytes, int], Mapping[bytes, int], int], object],
         joined: Callable[[], object],
     ) -> None:
         self.table, self.region, self.regions, self.data_nodes = table, table.region, regions, data_nodes
@@ -88,7 +88,7 @@ class Homes:
         self._moved = trio.Event()
         self._pause = trio.CancelScope()
         remote.servers[MOVE_HOME] = self._serve_move
-        changed(self.table.routes())
+        changed(self.table.routes(), self.table.orders)
 
     async def run(self) -> None:
         """Follow moves, until cancelled."""
@@ -127,14 +127,14 @@ class Homes:
         return holds()
 
     def _tell_changed(self) -> None:
-        self._changed(self.table.routes())
+        self._changed(self.table.routes(), self.table.orders)
         for follower in self.followers:
             follower()
         until_ns = 0
         if self.table.expires_at < math.inf:
             # In this order a pause between the two readings shortens the lease.
             until_ns = max(1, get_monotonic_ns() + int((self.table.expires_at - trio.current_time()) * 1e9))
-        self._leases_changed(self.table.lapsed_routes(), until_ns)
+        self._leases_changed(self.table.lapsed_routes(), self.table.lapsed_orders, until_ns)
         self._pause.cancel()
         self._moved.set()
         self._moved = trio.Event()

@@ -129,7 +129,7 @@ class LeaseAgent:
                 raise Unavailable(f"all nodes must acknowledge the move, but {who} is unreachable", required=1, alive=0)
 
     def _allowed(self, prefix: bytes) -> list[str]:
-        return [region for region in self._regions() if self._homes.table.residency.keeps(region, prefix)]
+        return [region for region in self._regions() if self._homes.table.may_store(region, prefix)]
 
     def _voters(self, prefix: bytes) -> tuple[str, ...]:
         """The regions that store a prefix. Two of them need a third voter, which gets no keys."""

@@ -109,7 +109,7 @@ class HomeGrantor:
             if table.region not in map(region_of, move.voters):
                 continue  # only voters get the reports
             others = (name for name in move.voting_regions if name != move.last_home)
-            successors = [name for name in others if table.residency.keeps(name, move.prefix)]
+            successors = [name for name in others if table.may_store(name, move.prefix)]
             if successors and not any(self._reports.may_succeed(move, name) for name in successors):
                 found[move.prefix] = successors[0]
         return found

@@ -233,7 +233,7 @@ class HomeHolder:
         if has_stalled and (move.has_witness or self._table.must_be_in_sync(move, move.last_writer, self._region)):
             # Elected by a voter without the keys, it would drop the old home's backlog from the planned move's cut.
             return False
-        stores = self._table.residency.keeps(self._region, move.prefix)
+        stores = self._table.may_store(self._region, move.prefix)
         return (
             standing.eligible
             and self._region in move.voters

@@ -19,7 +19,7 @@ import trio
 
 from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.requests.homes.broadcast import MOVES, Answers, Broadcast
-from everwrite.server.requests.homes.moves import Move, move_command, name_of
+from everwrite.server.requests.homes.moves import Move, is_order, move_command, name_of
 from everwrite.util.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class MoveSync:
 
     def ready_reasons(self) -> list[str]:
         """Why the node is not ready."""
-        waits = self._is_starting() and bool(self._table.unconfirmed())
+        waits = self._is_starting() and not all(is_order(move.prefix) for move in self._table.unconfirmed())
         return ["asking the other regions whether a home was moved"] * waits
 
     def problems(self) -> list[str]:

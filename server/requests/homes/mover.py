@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 import trio
 from msgspec.structs import replace
 
-from everwrite.errors import ConfigError, EverwriteError
+from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.requests.homes.homes import UNDO_SECONDS, Homes, refused
-from everwrite.server.requests.homes.moves import Intent, Move, Owner, complete, database_with, name_of
+from everwrite.server.requests.homes.moves import Intent, Move, Owner, complete, database_with, is_order, keys_prefix, name_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -86,12 +86,52 @@ class Mover:
         intent = Intent(self._place, voters, self._reached() * force, _owner_of(before))
         await self._carry_out(prefix, owner, intent, take_timestamp(self._store), fenced=forces_home and not merges)
 
+    async def move_order(
+        self,
+        prefix: bytes,
+        region: str | None,
+        *,
+        force: bool = False,
+        automatic: bool | None = None,
+        pinned: bool = False,
+    ) -> None:
+        """Give an order row to a region, or with None remove it. Raises `ConfigError` or `Unavailable`.
+
+        Without `force`, every node of the old home must acknowledge the move. Other regions may be unreachable.
+        """
+        self._homes.refresh()
+        before, reached, regions = self._table.newest(prefix), self._reached(), {self._region, *self._homes.regions()}
+        old = self._table.newest(self._table.order_rows.row_of(keys_prefix(prefix)) or prefix).region
+        if region and region not in regions - self._table.drained().keys():
+            raise ConfigError(f"{region} is drained, or no region: choose one of {', '.join(sorted(regions))}")
+        if region and not self._table.may_store(region, prefix):
+            raise ConfigError(f"a residency rule keeps the keys of {name_of(prefix)} out of {region}")
+        if away := sorted({region or self._region, self._region if force else old or self._region} - {*reached}):
+            raise refused(f"region {away[0]} can't be reached" + ": if it is down, add --force" * (away[0] != region))
+        voters, manual = before.next_voters, before.manual if automatic is None else not automatic
+        if automatic:
+            voters = await self._electorate(prefix)
+        elif manual or region not in voters:
+            # `LeaseAgent` gives the row new voters. The present ones must know that they have none, or they may elect.
+            voters = ()
+        is_planned = not force and (len(reached) == len(regions) or voters != before.next_voters)
+        owner, timestamp = Owner(region, voters, manual, pinned), take_timestamp(self._store)
+        intent = Intent(self._place, voters, () if is_planned else reached, _owner_of(before))
+        try:
+            await self._carry_out(prefix, owner, intent, timestamp, None if force or is_planned else old)
+        except Unavailable:
+            if not is_planned or voters != before.next_voters or self._table.newest(prefix).region != before.region:
+                raise
+            # A node is down, perhaps outside the old home.
+            await self._homes.tell_all(self._table.newest(prefix), [old] if old and before.epoch else [], force=False)
+            intent = replace(intent, forced_with=reached)
+            await self._carry_out(prefix, owner, intent, take_timestamp(self._store), old)
+
     async def set_voters(self, move: Move, voters: tuple[str, ...]) -> None:
         """Give the newest move of a prefix its first voters, or none. Raises `Unavailable`."""
         # The lowest epoch that is possible, so that an election or an operator's move wins.
-        await self._carry_out(
-            move.prefix, Owner(move.region, voters), Intent(self._place, voters, (), _owner_of(move)), 0
-        )
+        owner = Owner(move.region, voters, pinned=move.pinned)
+        await self._carry_out(move.prefix, owner, Intent(self._place, voters, (), _owner_of(move)), 0)
 
     def is_moving(self, prefix: bytes) -> bool:
         """Whether this node is making a move of a prefix."""
@@ -111,7 +151,7 @@ class Mover:
         intent = replace(
             interrupted.intent, coordinator=self._place, forced_with=interrupted.intent.forced_with * force
         )
-        owner = Owner(interrupted.region, intent.voters, interrupted.manual)
+        owner = Owner(interrupted.region, intent.voters, interrupted.manual, interrupted.pinned)
         await self._carry_out(interrupted.prefix, owner, intent, 0)
 
     async def revert(self, interrupted: Move, *, force: bool) -> None:
@@ -120,7 +160,8 @@ class Mover:
         former = interrupted.intent.former
         assert former is not None
         home = Home(former.region or "", bool(former.voters))
-        await self._check_change(Change(homes={interrupted.prefix: home}, force=True, seal=False))
+        if not is_order(interrupted.prefix):
+            await self._check_change(Change(homes={interrupted.prefix: home}, force=True, seal=False))
         if self._table.newest(interrupted.prefix) != interrupted:
             raise ConfigError("the move has progressed since it was listed: see `everwrite ownership`")
         # The cut may still reach the new home, which would then write beside the former one.
@@ -144,7 +185,7 @@ class Mover:
         """Begin and complete a move. All nodes of the region `required` must acknowledge it, even if it is forced."""
         before, force = self._table.newest(prefix), bool(intent.forced_with)
         move = self._table.begin(prefix, owner.region, timestamp, fenced=fenced)
-        move = replace(move, intent=intent, manual=owner.manual)
+        move = replace(move, intent=intent, manual=owner.manual, pinned=owner.pinned)
         self._running[prefix] += 1
         try:
             if required:
@@ -190,4 +231,4 @@ class Mover:
 
 
 def _owner_of(move: Move) -> Owner | None:
-    return None if move.cut is None else Owner(move.region, move.voters, move.manual)
+    return None if move.cut is None else Owner(move.region, move.voters, move.manual, move.pinned)

@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Mapping
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from everwrite.crdt.database_keys import (
     DATABASES,
+    client_key,
     database_number,
     database_of,
     database_prefix,
@@ -28,6 +30,7 @@ from everwrite.crdt.database_keys import (
 from everwrite.server.common.settings.global_config import is_witness
 
 __all__ = [
+    "ORDER_MARK",
     "Fence",
     "Intent",
     "Move",
@@ -37,11 +40,15 @@ __all__ = [
     "complete",
     "database_with",
     "is_of_instance",
+    "is_order",
+    "keys_prefix",
     "move_command",
     "name_of",
 ]
 
 Order = tuple[int, int, bool]
+# Begins the prefix of an order row; see order_table.py.
+ORDER_MARK: Final = b"\0ew.order\0"
 
 
 class Fence(msgspec.Struct, array_like=True, frozen=True):
@@ -62,6 +69,7 @@ class Owner(msgspec.Struct, array_like=True, frozen=True):
     region: str | None
     voters: tuple[str, ...]
     manual: bool = False
+    pinned: bool = False
 
 
 class Intent(msgspec.Struct, array_like=True, frozen=True):
@@ -86,6 +94,7 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     node has stopped writing under earlier moves. `seal_ms`: when release 0.3 last deposed the database's home `former`.
     `last_writer`: the region that wrote under the last complete move before it. Only a move without a cut has
     an `intent`. `manual`: an operator has chosen manual failover, so it gets no voters.
+    `pinned`: an order row that does not follow the use.
     """
 
     prefix: bytes
@@ -102,6 +111,7 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     last_writer: str = ""
     intent: Intent | None = None
     manual: bool = False
+    pinned: bool = False
 
     @property
     def order(self) -> Order:
@@ -177,15 +187,30 @@ def is_of_instance(prefix: bytes) -> bool:
     return is_regional_id(database) and prefix == database_prefix(database)
 
 
+def is_order(prefix: bytes) -> bool:
+    """Whether this is the prefix of an order row."""
+    return prefix.startswith(ORDER_MARK)
+
+
+def keys_prefix(prefix: bytes) -> bytes:
+    """The stored prefix of the keys of a row."""
+    return prefix.removeprefix(ORDER_MARK)
+
+
 def move_command(prefix: bytes, region: str) -> str:
     """The command that moves a bucket or database to a region."""
+    if is_order(prefix):
+        return f"everwrite home move --ordered all {region}"
     number = database_with(prefix)
     return f"everwrite home move {f'--database {number}' if number else shlex.quote(name_of(prefix))} {region}"
 
 
 def name_of(prefix: bytes) -> str:
     """A prefix as messages name it: its text, or its database."""
-    number = database_number(database_of(prefix))
+    number = database_number(database_of(keys_prefix(prefix)))
+    if is_order(prefix):
+        bucket = client_key(keys_prefix(prefix)).decode(errors="backslashreplace")
+        return "ordered commands" + f" on {bucket}" * bool(bucket) + f" in database {number}" * bool(number)
     if is_of_instance(prefix):
         return f"an instance of database {number}"
     return f"database {number}" if database_with(prefix) else prefix.decode(errors="backslashreplace")

@@ -566,7 +566,11 @@ cdef class Executor:
         self.script_scope.begin(c)
         if not command.only_key:
             self.script_scope.spread.begin(command, &c.parser, self.connections.now_ns)
+        if command.keyed and command.family == Family.FAMILY_WRITE and self.admission.keys.order_home:
+            self.store.keyspace.yields = True
+            self.levels.use.note(c.batch.region, command, &c.parser)
         ready = self._call(c, command, level)
+        self.store.keyspace.yields = False
         if self.missed:
             self.stats.retract(c, start)
             self.stats.retract_call(c, command)

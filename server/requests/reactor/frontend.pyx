@@ -15,6 +15,7 @@ from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.handlers.order_classes cimport OrderClasses
 from everwrite.server.commands.resp.cursors cimport cursors_find
 from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.scripting.interpreter cimport Interpreter
@@ -59,6 +60,7 @@ from everwrite.util.coding cimport Slice
 import os
 
 from everwrite.server.commands.handlers.command_table import TABLE as _TABLE
+from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.util.stalls import Stalls
 
 cdef enum:
@@ -123,7 +125,7 @@ cdef class Frontend:
     cdef readonly Interpreter scripts
     cdef readonly BatchExchange exchange
     cdef Connections connections
-    cdef Levels levels
+    cdef readonly Levels levels
     cdef Leaders leaders
     cdef Routes routes
     cdef QuorumReads reads

@@ -11,6 +11,7 @@ from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.connections.connection cimport Connection, capped_wait, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.order_use cimport OrderUse
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE
 from everwrite.util.coding cimport Slice
 
@@ -40,6 +41,7 @@ cdef class Levels:
     cdef Buckets orders, lapsed_orders  # the same for ordered commands
     cdef int order_count
     cdef readonly OrderClasses classes
+    cdef readonly OrderUse use
     cdef public int crossed             # a bit for each database of the ordered commands whose keys had several homes
     cdef readonly KeyMap key_map
     cdef KeyTable databases[1]          # a copy of its table, at an address that never changes

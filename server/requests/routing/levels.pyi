@@ -3,6 +3,7 @@ from typing import SupportsInt, final
 
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers.order_classes import OrderClasses
+from everwrite.server.requests.routing.order_use import OrderUse
 
 @final
 class Levels:
@@ -12,6 +13,8 @@ class Levels:
     crossed: int
     @property
     def classes(self) -> OrderClasses: ...
+    @property
+    def use(self) -> OrderUse: ...
     def set_homes(self, homes: Mapping[bytes, int], orders: Mapping[bytes, int] | None = None) -> None: ...
     def set_home_leases(self, homes: Mapping[bytes, int], orders: Mapping[bytes, int], until_ns: int) -> None: ...
     def home_to_order(self, words: Sequence[bytes], database: int) -> int: ...

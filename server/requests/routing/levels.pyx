@@ -18,6 +18,7 @@ from everwrite.server.commands.resp.dispatch cimport (
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
+from everwrite.server.requests.routing.order_use cimport OrderUse
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport Slice, buffer_slice, slice_of
@@ -33,7 +34,7 @@ cdef class Levels:
     """The default level, the levels and home regions of buckets, and the request timeout."""
 
     def __cinit__(self, Leaders leaders not None, Watchdog watchdog not None, OrderClasses classes not None):
-        self.classes = classes
+        self.classes, self.use = classes, OrderUse()
         self.leaders = leaders
         self.watchdog = watchdog
         self.configure(LEVEL_LOCAL_QUORUM, {}, 2.0)
@@ -112,7 +113,7 @@ cdef class Levels:
             each = self.order_home_of(walk.key)
             if each == OWNED:
                 return 0
-            crosses |= each and home and each != home
+            crosses |= each != 0 and home != 0 and each != home
             home = home or each
             if each and not command.only_key:
                 databases |= 1 << database_number(database_of(walk.key))

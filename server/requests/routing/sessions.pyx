@@ -9,12 +9,8 @@ from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
 )
 from everwrite.server.requests.connections.connection cimport Connection
-from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.levels cimport HOME_ARRIVING, Levels
 from everwrite.util.coding cimport Slice
-
-
-cdef enum:
-    HOME_ARRIVING = 2
 
 
 cdef bint session_begin(

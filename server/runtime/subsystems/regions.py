@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import trio
 
@@ -41,6 +42,7 @@ from everwrite.server.requests.homes.drain_switch import DrainSwitch
 from everwrite.server.requests.homes.lease_agent import LeaseAgent
 from everwrite.server.requests.homes.move_sync import MoveSync
 from everwrite.server.requests.homes.mover import Mover
+from everwrite.server.requests.homes.order_steward import OrderSteward
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
 from everwrite.server.requests.quorum.counter_rights import Rights
 from everwrite.server.runtime.subsystems.configuration import assemble_configuration
@@ -54,6 +56,10 @@ from everwrite.server.runtime.subsystems.routing import Routing
 __all__ = ["Regions"]
 
 SAVE_POLL_SECONDS = 0.05
+
+
+def _met_regions(core: Core) -> set[str]:
+    return {region for region, _ in core.origin_names().values()}
 
 
 class Regions:
@@ -117,15 +123,25 @@ class Regions:
         )
         # Release 0.6 would drop an operator's choice of manual failover.
         replicator.version.once_at(Release(0, 7), lambda: self.home_leases.follow_voters_with(self.mover))
-        living = self._living_data_nodes
+        living, met = self._living_data_nodes, partial(_met_regions, core)
+        self.orders = OrderSteward(
+            self.homes, self.mover, broadcast, redis.frontend, default=config.ordering, living=living, met=met,
+            may_order=lambda: replicator.version.may_begin(Release(0, 7)), users=routing.home_server.regions,
+        )  # fmt: skip
+        self.orders.follow(configuration.document.settings)
+        configuration.followers.append(self.orders.follow)
+        replicator.version.watchers.append(self.orders.review)
+        routing.coordination.ring_watchers.append(lambda _moved: self.orders.review())
+        membership.residency.followers.append(self.homes.refresh)
         scopes = ScopeChanges(store, configuration, self.databases, place, living, transport.local_write)
         configuration.before_change.extend([self._check_settings, scopes.prepare, self._move_databases])
         drain_end = DrainEnd(
             self.homes, routing.forwarder, broadcast, multi_node.watermarks.acknowledged, lambda: membership.stores
         )
         self.drain_switch = DrainSwitch(
-            store, self.homes, leave_stand_in=drain_end.leave_stand_in, violation=self.planner.violation
-        )
+            store, self.homes, leave_stand_in=drain_end.leave_stand_in, violation=self.planner.violation,
+            leave=self.orders.leave,
+        )  # fmt: skip
         self.drains = Drains(
             self.homes, self.drain_switch, self.rights, remote,
             region=config.region, node=config.node, neighbours=core.other_nodes,
@@ -153,7 +169,7 @@ class Regions:
         # The parts with a background task.
         self.agents = (
             self.move_sync, self.home_leases, self.convergence, self.homes, self.configuration, self.rights,
-            self.databases, self.standby, self.first_settings, self.presets, self.operations,
+            self.databases, self.standby, self.first_settings, self.presets, self.operations, self.orders,
         )  # fmt: skip
 
     def _living_data_nodes(self) -> set[str]:
@@ -235,7 +251,7 @@ class Regions:
         sync = MoveSync(
             self.homes,
             broadcast,
-            met=lambda: {region for region, _ in core.origin_names().values()},
+            met=partial(_met_regions, core),
             dialled=lambda: all(peer.connections or peer.errors for peer in core.replicator.peers if peer.address),
             stores=stores,
             fetch_settings=self.first_settings.fetch,

@@ -144,7 +144,7 @@ class Routing:
         logs = RegionLogs(store, messaging.arrivals, coordination, remote, homes)
         self.forwarder = HomeForwarder(
             store, frontend, homes, logs, remote, tunnelled=tunnelled, earliest_ms=self._earliest_ms,
-            is_served=lambda: replicator.version.current.release >= Release(0, 7),
+            is_served=lambda: replicator.version.current.release >= Release(0, 7) or bool(homes.table.order_moves()),
         )  # fmt: skip
         outbound.away_watchers.append(self.forwarder.send_batch)
         self.home_server = HomeServer(
@@ -166,7 +166,7 @@ class Routing:
             neighbours=core.other_nodes,
             data_nodes=core.data_nodes,
             changed=self._frontend.set_homes,
-            leases_changed=self._frontend.set_home_leases,
+            leases_changed=self._frontend.levels.set_home_leases,
             joined=messaging.transport.local_write,
         )
 

@@ -115,7 +115,7 @@ class Web:
         self.ring, self.repairs = routing.ring, ManualRepair(messaging.transport, core.healer, self.scrubber)
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
         self.mover, self.forwarder, self.home_leases = regions.mover, routing.forwarder, regions.home_leases
-        self.move_sync = regions.move_sync
+        self.move_sync, self.orders = regions.move_sync, regions.orders
         self.presets, self.planner = regions.presets, regions.planner
         self.finalize_upgrade = messaging.transport.finalize_upgrade
         self.residency_status = regions.residency.status

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.requests.homes.lease_agent import LeaseAgent
     from everwrite.server.requests.homes.move_sync import MoveSync
+    from everwrite.server.requests.homes.order_steward import OrderSteward
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.rpc.remote import Remote
@@ -95,6 +96,7 @@ class InspectedNode(Protocol):
     standby: Standby
     home_leases: LeaseAgent
     move_sync: MoveSync
+    orders: OrderSteward
     stranded: StrandedKeys
     erasures: Erasures
     operations: Operations
@@ -454,7 +456,7 @@ class Inspector:
             configuration_problem=node.configuration.problem(),
             preset_problem=node.presets.problem(),
             takeovers=node.standby.problems() + node.stranded.problems(),
-            failover_problems=node.home_leases.problems() + node.move_sync.problems(),
+            failover_problems=node.home_leases.problems() + node.move_sync.problems() + node.orders.problems(),
             lost_writes=node.lost_writes.problems(),
             missing_writes=node.replicator.filling.problems(),
             missing_links=sorted({*node.replicator.membership.missing_links(), *node.replicator.monitor.lost()}),

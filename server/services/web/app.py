@@ -79,7 +79,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         *repair_routes(node.repairs),
         *ring_routes(node.ring, node.multi_key_traffic, node.pin),
         *region_routes(node.regions, node.health, node.failing),
-        *home_routes(node.homes, node.mover),
+        *home_routes(node.homes, node.mover, node.orders),
         *database_routes(node.standby),
         *conflict_routes(node.policies, node.journal, node.configuration, lambda: node.frontend.key_map),
         *config_routes(node.configuration, lambda *entry: node.access.audit.acted(*entry)),

@@ -19,6 +19,9 @@ from everwrite.server.tools.cmdline.support.plans import (
 __all__ = ["home"]
 
 _database_option = click.option("--database", is_flag=True, help="PREFIX is the number of a Redis database.")
+_ordered_option = click.option(
+    "--ordered", is_flag=True, help="Only the home of ordered commands. PREFIX is the number of a database, or `all`."
+)
 
 
 @click.group()
@@ -32,6 +35,7 @@ def home() -> None:
 @node_option
 @output_option
 @_database_option
+@_ordered_option
 @click.option("--force", is_flag=True, help="Skip unreachable nodes, which may still accept writes.")
 @click.option(
     "--seal/--merge",
@@ -53,6 +57,7 @@ def move(
     output: str,
     *,
     database: bool,
+    ordered: bool,
     force: bool,
     seal: bool | None,
     failover: str | None,
@@ -62,8 +67,13 @@ def move(
     """Make REGION the home of the keys with PREFIX.
 
     No write is lost: writes wait, up to their deadline, until the new home has all writes of the old one. Every node of
-    every region must acknowledge the move.
+    every region must acknowledge the move. A home that was moved with --ordered no longer follows the use.
     """
+    if ordered:
+        if seal or dry_run:
+            raise click.UsageError("--ordered takes neither --seal nor --dry-run: late writes of its old home merge")
+        _move_ordered(address, prefix, {"region": region, "force": force, "failover": failover}, output)
+        return
     fields = _keys(prefix, database=database) | ({"failover": failover} if failover else {})
     fields |= {} if seal is None else {"seal": seal}
     _move(address, fields, region, output, force=force, dry_run=dry_run, yes=yes)
@@ -74,11 +84,29 @@ def move(
 @node_option
 @output_option
 @_database_option
+@_ordered_option
 @click.option("--force", is_flag=True, help="Skip unreachable nodes.")
 @dry_run_option
-def clear(prefix: str, address: str, output: str, database: bool, force: bool, dry_run: bool) -> None:
-    """Let every region write the keys with PREFIX."""
-    _move(address, _keys(prefix, database=database), None, output, force=force, dry_run=dry_run)
+def clear(prefix: str, address: str, output: str, database: bool, ordered: bool, force: bool, dry_run: bool) -> None:
+    """Let every region write the keys with PREFIX, or with --ordered let a home follow the use again."""
+    if ordered and dry_run:
+        raise click.UsageError("--ordered takes no --dry-run")
+    if ordered:
+        _move_ordered(address, prefix, {"force": force}, output)
+    else:
+        _move(address, _keys(prefix, database=database), None, output, force=force, dry_run=dry_run)
+
+
+def _move_ordered(address: str, database: str, body: dict[str, object], output: str) -> None:
+    from everwrite.server.tools.labs.view import columns
+
+    if database not in ("all", *map(str, range(DATABASES))):
+        raise click.UsageError(f"--ordered takes `all` or a number from 0 to {DATABASES - 1}, not {database!r}")
+    body |= {} if database == "all" else {"database": int(database)}
+    homes = call_node(address, "POST", "/v1/homes/ordered", json.dumps(body).encode())["homes"]
+    rows = [(x["name"], x["region"], "pinned" if x["pinned"] else "follows the use", x["failover"]) for x in homes]
+    titles = "commands", "home", "placement", "failover"
+    click.echo(json.dumps(homes, indent=2) if output == "json" else columns([titles, *rows]))
 
 
 def _keys(prefix: str, *, database: bool) -> dict[str, object]:

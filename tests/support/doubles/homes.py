@@ -23,12 +23,14 @@ class HomeParts:
         self.arrivals = arrivals = arrivals or Arrivals(store)
         defaults = {
             "regions": dict, "neighbours": list, "data_nodes": lambda _region: (),
-            "changed": bool, "leases_changed": lambda *_: None, "joined": bool,
+            "changed": lambda *_: None, "leases_changed": lambda *_: None, "joined": bool,
         }  # fmt: skip
         table = HomeTable(store, region, configured, trio.current_time)
         self.homes = homes = Homes(store, table, arrivals, coordination, remote, **defaults | options)
         self.shown = ShownStates(store, arrivals, across, bool)
-        self.switch = DrainSwitch(store, homes, leave_stand_in=AsyncMock(return_value=""), violation=self.violation)
+        self.switch = DrainSwitch(
+            store, homes, leave_stand_in=AsyncMock(return_value=""), violation=self.violation, leave=AsyncMock()
+        )
 
     def violation(self, change):
         """As `Planner.violation`, without settings."""

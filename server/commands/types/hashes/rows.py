@@ -3,6 +3,7 @@
 from typing import Final
 
 from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.merges import Order
 from everwrite.server.commands.handlers.rows import Native, Row, key
 from everwrite.server.commands.types.sets.rows import SAMPLED, SCANNED
 
@@ -24,7 +25,7 @@ ROWS: tuple[Row, ...] = (
     Row("hmset", -4, "write denyoom fast", "@hash", "2.0.0", "Set fields of a hash (use HSET)",
         syntax="key (field value)...", keys=(key(1, "RW update"),), run=_RUN, merge=merges.FIELDS, event="hset"),
     Row("hdel", -3, "write fast quiet_at_zero", "@hash", "2.0.0", "Delete fields of a hash", syntax="key field...",
-        keys=(key(1, "RW delete"),), run=Native("field_commands"), merge=merges.ADD_WINS),
+        keys=(key(1, "RW delete"),), run=Native("field_commands"), merge=merges.ADD_WINS.at(Order.CLAIM)),
     Row("hincrby", 4, "write denyoom fast", "@hash", "2.0.0", "Add to a counter in a hash",
         syntax="key field increment", keys=(key(1, "RW access update"),), run=_RUN, merge=merges.INCREMENTS_ADD),
     Row("hsetnx", 4, "write denyoom fast quiet_at_zero", "@hash", "2.0.0", "Set a field if it does not exist",

@@ -7,7 +7,7 @@ from everwrite.server.commands.handlers.events import (
     Event,
     Executed,
 )
-from everwrite.server.commands.handlers.merges import Merge, Outcome
+from everwrite.server.commands.handlers.merges import Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 from everwrite.server.commands.types.json import json_commands as run
 
@@ -16,6 +16,8 @@ _UPDATE: Final = (key(1, "RW access update"),)
 _INSERT: Final = (key(1, "RW insert"),)
 _DELETE: Final = (key(1, "RW delete"),)
 _PATHS: Final = Merge(Outcome.ORDERED, "Writes to different paths survive; for one path the last writer wins.")
+# A write below the root depends on the document, as XX does.
+_SETS: Final = _PATHS.but(merges.BELOW_ROOT, _PATHS.at(Order.HOME))
 
 
 def _set_documents_events(command: Executed) -> list[Event]:
@@ -25,14 +27,14 @@ def _set_documents_events(command: Executed) -> list[Event]:
 ROWS: tuple[Row, ...] = (
     Row("json.set", -4, "write denyoom", "@json", "1.0.0", "Set the value at a path", syntax="key path value [NX|XX]",
         keys=(key(1, "RW update"),), run=run.put, shortcut=Native("json_shortcuts"),
-        merge=_PATHS.but("NX", merges.IF_ABSENT),
+        merge=_SETS.but("NX", merges.IF_ABSENT).but("XX", merges.IF_PRESENT),
         differs="FPHA is accepted, and numbers stay doubles."),
     Row("json.mset", -4, "write denyoom", "@json", "2.6.0", "Set values in several documents",
-        syntax="(key path value)...", keys=(key_range(1, -1, 3, "RW update"),), run=run.put_many, merge=_PATHS,
+        syntax="(key path value)...", keys=(key_range(1, -1, 3, "RW update"),), run=run.put_many, merge=_SETS,
         event=_set_documents_events,
         differs="It is atomic, so its keys must be in one replica set."),
     Row("json.merge", 4, "write denyoom", "@json", "2.6.0", "Apply a merge patch (RFC 7396) at a path",
-        syntax="key path value", keys=(key(1, "RW update"),), run=run.merge, merge=_PATHS),
+        syntax="key path value", keys=(key(1, "RW update"),), run=run.merge, merge=_SETS),
     Row("json.get", -2, "readonly", "@json", "1.0.0", "Get the values at paths as JSON text",
         syntax="key [INDENT text] [NEWLINE text] [SPACE text] [path...]", keys=_READ, run=run.get,
         shortcut=Native("json_shortcuts"), differs="There is no FORMAT option."),
@@ -62,7 +64,7 @@ ROWS: tuple[Row, ...] = (
     Row("json.arrappend", -4, "write denyoom", "@json", "1.0.0", "Append values to arrays", syntax="key path value...",
         keys=_INSERT, run=run.append, merge=merges.INSERTS),
     Row("json.arrinsert", -5, "write denyoom", "@json", "1.0.0", "Insert values into arrays before an index",
-        syntax="key path index value...", keys=_INSERT, run=run.insert, merge=merges.INSERTS),
+        syntax="key path index value...", keys=_INSERT, run=run.insert, merge=merges.INSERTS.at(Order.HOME)),
     Row("json.arrpop", -2, "write", "@json", "1.0.0", "Remove and return an item of arrays",
         syntax="key [path [index]]", keys=(key(1, "RW access delete"),), run=run.pop, merge=merges.POPS),
     Row("json.arrtrim", 5, "write", "@json", "1.0.0", "Keep a range of the items of arrays",

@@ -4,7 +4,7 @@ from typing import Final
 
 from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.events import Event, Executed, first_pop_events
-from everwrite.server.commands.handlers.merges import Merge, Outcome
+from everwrite.server.commands.handlers.merges import Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_count
 from everwrite.server.commands.resp.arguments import word
 
@@ -13,6 +13,7 @@ _READ = (key(1, "RO access"),)
 _PUSH = (key(1, "RW insert"),)
 _POP = (key(1, "RW access delete"),)
 _MOVE = (key(1, "RW access delete"), key(2, "RW insert"))
+_SETS_ITEM: Final = Merge(Outcome.ORDERED, "For one item the last writer wins; it survives a concurrent removal.")
 _PUSHES: Final = Merge(Outcome.ORDERED, "All pushes survive, ordered by their timestamps.")
 
 
@@ -28,9 +29,9 @@ ROWS: tuple[Row, ...] = (
     Row("rpush", -3, "write denyoom fast", "@list", "1.0.0", "Append items to a list", syntax="key element...",
         keys=_PUSH, run=_RUN, merge=_PUSHES),
     Row("lpushx", -3, "write denyoom fast", "@list", "2.2.0", "Prepend items to a list if it exists",
-        syntax="key element...", keys=_PUSH, run=_RUN, merge=_PUSHES, event="lpush"),
+        syntax="key element...", keys=_PUSH, run=_RUN, merge=merges.IF_PRESENT, event="lpush"),
     Row("rpushx", -3, "write denyoom fast", "@list", "2.2.0", "Append items to a list if it exists",
-        syntax="key element...", keys=_PUSH, run=_RUN, merge=_PUSHES, event="rpush"),
+        syntax="key element...", keys=_PUSH, run=_RUN, merge=merges.IF_PRESENT, event="rpush"),
     Row("lpop", -2, "write fast", "@list", "1.0.0", "Remove and return the first items of a list", syntax="key [count]",
         keys=_POP, run=_RUN, merge=merges.POPS),
     Row("rpop", -2, "write fast", "@list", "1.0.0", "Remove and return the last items of a list", syntax="key [count]",
@@ -54,11 +55,11 @@ ROWS: tuple[Row, ...] = (
         syntax="key element [RANK rank] [COUNT count] [MAXLEN limit]", keys=_READ, run=_RUN),
     Row("lset", 4, "write denyoom", "@list", "1.0.0", "Replace an item by its index", syntax="key index element",
         keys=(key(1, "RW update"),), run=_RUN,
-        merge=Merge(Outcome.ORDERED, "For one item the last writer wins; it survives a concurrent removal.")),
+        merge=_SETS_ITEM.at(Order.HOME)),
     Row("linsert", 5, "write denyoom", "@list", "2.2.0", "Insert an item before or after another",
-        syntax="key (BEFORE|AFTER) pivot element", keys=_PUSH, run=_RUN, merge=merges.INSERTS),
+        syntax="key (BEFORE|AFTER) pivot element", keys=_PUSH, run=_RUN, merge=merges.INSERTS.at(Order.HOME)),
     Row("lrem", 4, "write", "@list", "1.0.0", "Remove items by their value", syntax="key count element",
-        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.REMOVES_RANGE),
+        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.REMOVES_RANGE.at(Order.CLAIM)),
     Row("ltrim", 4, "write", "@list", "1.0.0", "Remove the items outside a range", syntax="key start stop",
         keys=(key(1, "RW delete"),), run=_RUN, merge=merges.REMOVES_RANGE),
 )  # fmt: skip

@@ -3,6 +3,7 @@
 from typing import Final
 
 from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.merges import Order
 from everwrite.server.commands.handlers.events import Event, Executed
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_count, key_range
 
@@ -32,7 +33,7 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "RW insert"),), run=_RUN, merge=merges.ADD_WINS),
     # A write to the source of a move may precede a removal that finds nothing, and leaves no trace of it here.
     Row("srem", -3, "write fast quiet_at_zero", "@set", "1.0.0", "Remove members from a set", syntax="key member...",
-        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.ADD_WINS),
+        keys=(key(1, "RW delete"),), run=_RUN, merge=merges.ADD_WINS.at(Order.CLAIM)),
     Row("smismember", -3, "readonly fast", "@set", "6.2.0", "Test for several members of a set", syntax="key member...",
         keys=(key(1, "RO access"),), run=_RUN),
     Row("smove", 4, "write fast atomic", "@set", "1.0.0", "Move a member from one set to another",

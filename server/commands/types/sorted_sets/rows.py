@@ -3,6 +3,7 @@
 from typing import Final
 
 from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.merges import Order
 from everwrite.server.commands.handlers.events import Event, Executed, first_pop_events
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_count
 from everwrite.server.commands.types.sets.rows import SAMPLED, SCANNED
@@ -36,7 +37,7 @@ ROWS: tuple[Row, ...] = (
         differs="Increments are summed apart from the assigned score: a result much smaller than that score "
         "has the score's precision."),
     Row("zrem", -3, "write fast quiet_at_zero", "@sortedset", "1.2.0", "Remove members from a sorted set",
-        syntax="key member...", keys=REMOVES, run=NATIVE, merge=merges.REMOVES_SEEN),
+        syntax="key member...", keys=REMOVES, run=NATIVE, merge=merges.REMOVES_SEEN.at(Order.CLAIM)),
     Row("zremrangebyrank", 4, "write", "@sortedset", "2.0.0", "Remove the members in a range of ranks",
         syntax="key start stop", keys=REMOVES, run=NATIVE, merge=merges.REMOVES_RANGE, differs=ONE_CHANGE),
     Row("zremrangebyscore", 4, "write", "@sortedset", "1.2.0", "Remove the members in a range of scores",

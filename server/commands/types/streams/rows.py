@@ -3,7 +3,7 @@
 from typing import Final
 
 from everwrite.server.commands.handlers import merges
-from everwrite.server.commands.handlers.merges import Merge, Outcome
+from everwrite.server.commands.handlers.merges import Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, keys_after
 
 _NATIVE = Native("stream_commands")
@@ -24,7 +24,8 @@ ROWS: tuple[Row, ...] = (
         syntax=f"key [NOMKSTREAM] {_REFERENCES} [IDMPAUTO producer|IDMP producer message] [{_TRIM}] "
         "(*|id) (field value)...",
         keys=(key(1, "RW update"),), run=_NATIVE,
-        merge=Merge(Outcome.ORDERED, "All entries survive, ordered by ID, also two with the same explicit ID."),
+        merge=Merge(Outcome.ORDERED, "All entries survive, ordered by ID, also two with the same explicit ID.")
+        .at(Order.HOME),
         differs="With several regions, the last six digits of a generated sequence number identify the region. "
         + _BLOCKS),
     Row("xlen", 2, "readonly fast", "@stream", "5.0.0", "Count the entries of a stream", syntax="key",
@@ -47,21 +48,22 @@ ROWS: tuple[Row, ...] = (
         event=""),
     Row("xsetid", -3, "write denyoom fast", "@stream", "5.0.0", "Set the last ID and the counters of a stream",
         syntax="key id [ENTRIESADDED count] [MAXDELETEDID id]", keys=(key(1, "RW update"),), run=_NATIVE,
-        merge=Merge(Outcome.ORDERED, "The highest last ID wins.")),
+        merge=Merge(Outcome.ORDERED, "The highest last ID wins.").at(Order.HOME)),
     Row("xgroup", -2, "", "", "5.0.0", "Manage consumer groups"),
     Row("xgroup|create", -5, "write denyoom", "@stream", "5.0.0", "Create a consumer group",
         syntax="key group (id|$) [MKSTREAM] [ENTRIESREAD count]", keys=(key(2, "RW insert"),), run=_GROUPS,
-        merge=Merge(Outcome.ORDERED, "Groups of the same name become one, at the further position.")),
+        merge=Merge(Outcome.ORDERED, "Groups of the same name become one, at the further position.").at(Order.HOME)),
     Row("xgroup|setid", -5, "write", "@stream", "5.0.0", "Set the position of a consumer group",
         syntax="key group (id|$) [ENTRIESREAD count]", keys=(key(2, "RW update"),), run=_GROUPS,
-        merge=Merge(Outcome.ORDERED, "Wins over concurrent reads; of two positions the further one wins.")),
+        merge=Merge(Outcome.ORDERED, "Wins over concurrent reads; of two positions the further one wins.")
+        .at(Order.HOME)),
     Row("xgroup|destroy", 4, "write", "@stream", "5.0.0", "Remove a consumer group", syntax="key group",
-        keys=(key(2, "RW delete"),), run=_GROUPS, merge=_REMOVES_READER),
+        keys=(key(2, "RW delete"),), run=_GROUPS, merge=_REMOVES_READER.at(Order.HOME)),
     Row("xgroup|createconsumer", 5, "write denyoom", "@stream", "6.2.0", "Add a consumer to a group",
         syntax="key group consumer", keys=(key(2, "RW insert"),), run=_GROUPS,
-        merge=Merge(Outcome.COMMUTES, "Consumers of the same name become one.")),
+        merge=Merge(Outcome.COMMUTES, "Consumers of the same name become one.").at(Order.HOME)),
     Row("xgroup|delconsumer", 5, "write", "@stream", "5.0.0", "Remove a consumer and its pending entries",
-        syntax="key group consumer", keys=(key(2, "RW delete"),), run=_GROUPS, merge=_REMOVES_READER),
+        syntax="key group consumer", keys=(key(2, "RW delete"),), run=_GROUPS, merge=_REMOVES_READER.at(Order.HOME)),
     Row("xreadgroup", -7, "write blocking atomic", "@stream", "5.0.0",
         "Deliver or wait for entries of a consumer group",
         syntax="(GROUP group consumer) [COUNT count] [BLOCK milliseconds] [CLAIM milliseconds] [NOACK] "

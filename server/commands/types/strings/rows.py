@@ -12,7 +12,7 @@ SIZE_LIMIT: Final = "A string may have 64 MiB."
 _RUN: Final = Native("string_commands")
 _IF: Final = "IFEQ value|IFNE value|IFDEQ digest|IFDNE digest"
 _COMPARISONS: Final = "IFEQ IFNE IFDEQ IFDNE"
-_MSETEX: Final = merges.LAST_WRITER.but("NX", merges.IF_ABSENT)
+_MSETEX: Final = merges.LAST_WRITER.but("NX", merges.IF_ABSENT).but("XX", merges.IF_PRESENT)
 _INCREX: Final = merges.INCREMENTS_ADD.but(
     "LBOUND UBOUND", Merge(Outcome.RACE, "Increments add up, and each region checks the bounds against its own sum.")
 )

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from everwrite.crdt.database_keys import database_prefix, is_regional_id
 from everwrite.errors import ProtocolError, Recovering, Unavailable
+from everwrite.server.commands.handlers.command_table import is_write, keys_of
 from everwrite.server.commands.resp.resp import split_replies
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.common.settings.consistency import Level
@@ -48,7 +49,8 @@ from everwrite.server.requests.homes.forwarding.messages import (
 )
 from everwrite.server.requests.homes.forwarding.server import UNKNOWN_OUTCOME
 from everwrite.server.requests.homes.homes import Homes, refused
-from everwrite.server.requests.homes.moves import Move
+from everwrite.server.requests.homes.moves import Move, is_order
+from everwrite.server.requests.homes.order_table import HERE
 from everwrite.server.requests.rpc.error_replies import error_reply
 from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, no_answer, seconds_until
 
@@ -136,7 +138,6 @@ class HomeForwarder:
         async with trio.open_nursery() as self._nursery:
             while not self._is_served():
                 await next_beat(UPGRADE_POLL_SECONDS)
-            self.is_enabled = True
             self._route()
             await trio.sleep_forever()
 
@@ -144,6 +145,7 @@ class HomeForwarder:
 
     def _route(self) -> None:
         """Tell the reactor the leaders of each home, and search for those that are unknown."""
+        self.is_enabled = self._nursery is not None and (self.is_enabled or self._is_served())
         if not self.is_enabled or self._nursery is None:
             return
         names = self._table.names
@@ -152,7 +154,7 @@ class HomeForwarder:
             if not table and name not in ("", self._table.region, *self._sought):
                 self._sought.add(name)
                 spawn(self._nursery, self._search, name)
-        if (routes := (tables, self._table.routes())) != self._routes:
+        if (routes := (tables, self._table.routes(), self._table.orders)) != self._routes:
             self._routes = routes
             self._frontend.set_home_routes(tables, self._obstacle)
 
@@ -192,9 +194,16 @@ class HomeForwarder:
         (epoch, end), drain = self._stand_in_pause, self._table.drain_of(self._table.region)
         return drain is not None and drain.region == home and drain.epoch < epoch and trio.current_time() < end
 
+    def home_for(self, words: Sequence[bytes], level: Level, database: int = 0) -> str | None:
+        """The region that a command with stored keys has to wait for, or go to. None: it runs in this one."""
+        is_ordered = level not in (Level.ONE, Level.SERIAL)
+        if is_ordered and (number := self._frontend.levels.home_to_order(words, database)):
+            return self._table.names[number] if number > HERE else None
+        return self._homes.home_of_all(keys_of(words)) if is_write(words) else None
+
     def failure(self, keys: Sequence[bytes]) -> Unavailable:
         """The error for a write that has waited for its home in vain."""
-        home = self._homes.home_of_all(keys)
+        home = (owner := self._homes.home_of_all(keys)) or self._table.order_home_of(keys)
         if home is None:
             why = "no node of this region can run the write"
         elif home == self._table.region:
@@ -202,7 +211,8 @@ class HomeForwarder:
         elif self._tunnelled(home):
             return refused(
                 f"a write needs a direct link to the home region of the key, but this node reaches {home} through "
-                f"Kafka; nothing was done: write it in {home} (required 1, alive 0)"
+                f"Kafka; nothing was done: write it in {home}{'' if owner else ', or set ordering = local'} "
+                "(required 1, alive 0)"
             )
         elif self.is_paused(home):
             why = f"the drain to {home} is ending"
@@ -214,8 +224,10 @@ class HomeForwarder:
         )  # fmt: skip
 
     def _obstacle(self, keys: list[bytes]) -> tuple[bytes, bool]:
-        home = self._homes.home_of_all(keys) or ""
-        fails_over = any(move is not None and move.voters for move in self._table.moves_of(keys))
+        home, rows = self._homes.home_of_all(keys) or self._table.order_home_of(keys) or "", self._table.homes_of(keys)
+        # An order row is about to be made or moved, unless its node has yet to be confirmed.
+        is_placed = home == self._table.region and not self._homes.home_of_all(keys) and self._table.confirmed
+        fails_over = is_placed or any(move.voters for move in rows)
         may_pass = (fails_over or home in self._lags or self.is_paused(home)) and not self._tunnelled(home)
         return error_reply(self.failure(keys)), may_pass
 
@@ -295,7 +307,7 @@ class HomeForwarder:
     ) -> bytes | None:
         """The encoded answer to a deferred `Command`; None if it was not run. Raises `WriteTimeout`."""
         leaders = self.leaders.by_region.get(home, ())
-        own = (each for each in leaders if self._partition(keys[0], each) in partitions_in(each.partitions))
+        own = (each for each in leaders if self._partition(keys[0] if keys else b"", each) in partitions_in(each.partitions))
         if (leader := next(own, None)) is None:
             await self._ask(home, Look(""), seconds_until(deadline))
             return None
@@ -416,14 +428,17 @@ class HomeForwarder:
         return True
 
     def _cut_of(self, shipment: _Shipment) -> int | None:
-        """If a fence has deposed its home since: the timestamp above which its leader's writes are set aside."""
+        """If its home was deposed since: the timestamp above which the new home lacks its leader's writes."""
         keys = [key for _, keys, writes in shipment.commands() if writes for key in keys]
         cuts = []
-        for move in {each.prefix: each for each in self._table.moves_of(keys) if each is not None}.values():
-            fences = [each for each in move.fences if each.region == shipment.home and each.cut is not None]
-            if not fences or move.cut is None or self._table.writer_of(move) == shipment.home:
+        for move in {each.prefix: each for each in self._table.homes_of(keys)}.values():
+            ends = [each.cut for each in move.fences if each.region == shipment.home and each.cut is not None]
+            if is_order(move.prefix) and not (move.acknowledged or self._homes.regions().get(shipment.home)):
+                # Without a fence, what the lost home has run beyond the cut merges if it returns.
+                ends = [move.cut or {}]
+            if not ends or move.cut is None or self._table.writer_of(move) == shipment.home:
                 return None
-            cuts += [(each.cut or {}).get(shipment.leader.origin, 0) for each in fences]
+            cuts += [each.get(shipment.leader.origin, 0) for each in ends]
         return max(cuts, default=None)
 
     def _given_up(self, shipment: _Shipment) -> Result:

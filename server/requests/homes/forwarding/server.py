@@ -245,5 +245,9 @@ class HomeServer:
             self._frontend.cancel(token)
         return Result(Status.RAN, found[0]) if any(found) else self._not_run()
 
+    def regions(self) -> dict[int, str]:
+        """The regions that have sent commands, by their numbers in the reactor."""
+        return {number: region for region, number in self._regions.items()}
+
     def _number_of(self, region: str) -> int:
         return self._regions.setdefault(region, len(self._regions) + 1)

@@ -17,6 +17,7 @@ from everwrite.server.services.web.specs import describe
 if TYPE_CHECKING:
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.mover import Mover
+    from everwrite.server.requests.homes.order_steward import OrderSteward
 
 __all__ = ["home_routes"]
 
@@ -46,7 +47,16 @@ class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
         return database_prefix(self.database or 0) + (self.prefix or "").encode()
 
 
-def home_routes(host: Homes, mover: Mover) -> list[Route]:
+class OrderMove(msgspec.Struct, forbid_unknown_fields=True):
+    """Pins the home of the ordered commands of a `database`, or of all; without a `region` it follows the use again."""
+
+    database: Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)] | None = None
+    region: Annotated[str, msgspec.Meta(min_length=1)] | None = None
+    force: bool = False
+    failover: Literal["manual", "automatic"] | None = None
+
+
+def home_routes(host: Homes, mover: Mover, orders: OrderSteward) -> list[Route]:
     """The routes of /v1/homes."""
 
     async def show(_request: Request) -> Response:
@@ -61,4 +71,21 @@ def home_routes(host: Homes, mover: Mover) -> list[Route]:
         await mover.move(body.stored_prefix, region, force=body.force, automatic=body.automatic, seal=body.seal)
         return json_response(host.shown())
 
-    return [Route("/v1/homes", show), Route("/v1/homes", move, methods=["POST"])]
+    async def show_ordered(_request: Request) -> Response:
+        """List the homes of ordered commands, and the round trips that this node has served in the last minute."""
+        return json_response(orders.shown())
+
+    @describe(body=OrderMove)
+    async def move_ordered(request: Request) -> Response:
+        """Move the home of ordered commands."""
+        body = await json_body(request, OrderMove, '{"database": 0, "region": "apac"}')
+        automatic = None if body.failover is None else body.failover == "automatic"
+        await orders.move(body.database, body.region or "", force=body.force, automatic=automatic)
+        return json_response(orders.shown())
+
+    return [
+        Route("/v1/homes", show),
+        Route("/v1/homes", move, methods=["POST"]),
+        Route("/v1/homes/ordered", show_ordered),
+        Route("/v1/homes/ordered", move_ordered, methods=["POST"]),
+    ]

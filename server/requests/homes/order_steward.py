@@ -1,0 +1,242 @@
+"""Places the homes of ordered commands: it fills vacant rows, follows the use, and moves them for drains and operators.
+
+The first living data node of each region acts. Regions that compete for a row make ordinary concurrent moves, which is
+safe because each reaches all regions that have ever run.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+
+from everwrite.crdt.database_keys import DATABASES, client_key, database_of, database_prefix
+from everwrite.errors import ConfigError, EverwriteError
+from everwrite.server.common.settings.ordering import UNORDERED, ordering_in
+from everwrite.server.common.util.cadence import next_beat, next_poll
+from everwrite.server.requests.homes.broadcast import USE, Broadcast
+from everwrite.server.requests.homes.moves import ORDER_MARK, Move, keys_prefix, move_command, name_of
+from everwrite.server.requests.homes.order_table import vacancies
+from everwrite.server.requests.homes.order_use import SLICE_SECONDS, Following, RecentUse, Use
+
+if TYPE_CHECKING:
+    from everwrite.server.common.settings.global_settings import Settings
+    from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.mover import Mover
+    from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["OrderSteward"]
+
+logger = logging.getLogger("everwrite.homes")
+
+LOOK_SECONDS: Final = 1.0
+VACANT_SECONDS: Final = 0.05
+# Between the turns of regions to fill a vacancy.
+TURN_SECONDS: Final = 3.0
+ASK_SECONDS: Final = 2.0
+
+
+class OrderSteward:
+    """`default` is the node's `ordering`, and `may_order()` says whether all nodes run a release that has it.
+
+    `living()`: this region's reachable data nodes. `met()`: the regions that have ever run.
+    `users()`: the regions by their numbers in the reactor.
+    """
+
+    def __init__(
+        self,
+        homes: Homes,
+        mover: Mover,
+        broadcast: Broadcast,
+        frontend: Frontend,
+        *,
+        default: str,
+        may_order: Callable[[], bool],
+        living: Callable[[], Collection[str]],
+        met: Callable[[], Collection[str]],
+        users: Callable[[], Mapping[int, str]],
+    ) -> None:
+        self._homes, self._table, self._region, self._mover = homes, homes.table, homes.region, mover
+        self._broadcast, self._frontend, self._default = broadcast, frontend, default
+        self._may_order, self._living, self._met, self._users = may_order, living, met, users
+        self._ordering = ordering_in({}, default)
+        self._recent, self._following = RecentUse(), Following()
+        self._vacant_since: dict[bytes, float] = {}
+        broadcast.handlers[USE] = lambda _payload: msgspec.msgpack.encode(self._recent.latest)
+
+    def follow(self, settings: Settings) -> None:
+        """Apply the settings."""
+        self._ordering = ordering_in(settings, self._default)
+        self.review()
+
+    def review(self) -> None:
+        """Turn ordering on or off, after a change of the regions or of the cluster version."""
+        ordering = self._ordering if self._broadcast.regions() and self._may_order() else UNORDERED
+        if ordering != self._table.ordering:
+            self._table.ordering = ordering
+            self._homes.refresh()
+
+    async def run(self) -> None:
+        """Act, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._count)
+            while True:
+                self.review()
+                await self._attempt(self._place)
+                await (next_beat(VACANT_SECONDS) if self._vacant_since else next_poll(LOOK_SECONDS))
+
+    async def _attempt(self, step: Callable[[], Any]) -> None:
+        try:
+            await step()
+        except (EverwriteError, msgspec.MsgspecError) as error:
+            logger.info("a home of ordered commands was not moved: %s [event=order_home_stays]", error)
+            await trio.sleep(LOOK_SECONDS)
+
+    # -- operators and drains
+
+    async def move(
+        self, number: int | None, region: str, *, force: bool = False, automatic: bool | None = None
+    ) -> None:
+        """Pin a database's home, or with None those of all, to a region. An empty region lets them follow the use.
+
+        With `force`, None means the homes that cannot serve, if there are any. Raises `ConfigError` or `Unavailable`.
+        """
+        self._homes.refresh()
+        if not self._table.ordering.is_used:
+            raise ConfigError(
+                "ordered commands have no home: that needs a second region, `everwrite upgrade finalize`, and "
+                "`ordering = home`"
+            )
+        rows = self._table.order_moves()
+        if force and region:
+            reachable, unconfirmed = self._homes.reachable(), self._table.unconfirmed()
+            rows = [each for each in rows if each.region not in reachable or each in unconfirmed or (
+                each.region == self._region and not self._table.serves(each)
+            )] or rows  # fmt: skip
+        if number is not None:
+            prefixes = [ORDER_MARK + database_prefix(number)]
+        else:
+            # The root row cannot be skipped, so that a region that may store nothing is refused.
+            prefixes = [each.prefix for each in rows if not region or self._may_serve(region, each.prefix)]
+        for prefix in prefixes or [ORDER_MARK]:
+            if region:
+                await self._mover.move_order(prefix, region, force=force, automatic=automatic, pinned=True)
+            elif (row := self._table.newest(prefix)).pinned:
+                await self._mover.move_order(prefix, row.region, force=force)
+
+    async def leave(self, region: str, stand_in: str) -> None:
+        """Move the homes of a region that is being drained, unless it is unreachable. Raises `Unavailable`."""
+        self._homes.refresh()
+        reachable = self._homes.reachable()
+        for row in self._table.order_moves() if region in reachable else ():
+            others = (each for each in (stand_in, *sorted(reachable)) if each != region and each in reachable)
+            if row.region == region and (to := next((x for x in others if self._may_serve(x, row.prefix)), None)):
+                await self._mover.move_order(row.prefix, to)
+
+    # -- placement
+
+    def _is_first(self) -> bool:
+        return min(self._living(), default="") == self._broadcast.node
+
+    def _may_serve(self, region: str, prefix: bytes) -> bool:
+        return region not in self._table.drained() and self._table.order_rows.may_store(region, keys_prefix(prefix))
+
+    async def _place(self) -> None:
+        regions, now = self._broadcast.regions(), trio.current_time()
+        if crossed := self._frontend.levels.crossed:
+            self._frontend.levels.crossed = 0
+            await self._unite([number for number in range(DATABASES) if crossed >> number & 1])
+        rows = self._table.order_moves()
+        # Its region was expelled, or belongs to the cluster of a restored backup.
+        orphans = [each.prefix for each in rows if each.region and each.region not in (self._region, *regions)]
+        vacant = [*vacancies(self._table.order_rows), *orphans] if self._table.ordering.is_used else []
+        vacant = [each for each in vacant if self._may_serve(self._region, each)] if self._is_first() else []
+        if not all(regions[each] for each in regions.keys() & {*self._met()}):
+            vacant = []
+        self._vacant_since = {each: self._vacant_since.get(each, now) for each in vacant}
+        if not (self._is_first() and self._table.confirmed) or self._frontend.loading:
+            return
+        if vacant:
+            turns = [each for each in sorted(self._homes.reachable()) if self._may_serve(each, vacant[0])]
+            if now >= self._vacant_since[vacant[0]] + (turns.index(self._region) + (vacant[0] in orphans)) * TURN_SECONDS:
+                await self._move(vacant[0], self._region, "they had none", force=True)
+        elif rows and not regions:
+            await self._mover.move_order(rows[0].prefix, None, force=True)
+        elif (stand_in := self._table.drained().get(self._region)) is not None:
+            await self.leave(self._region, stand_in)
+
+    async def _unite(self, numbers: Collection[int]) -> None:
+        """Give one home to databases that a command has used together, and to the buckets in them."""
+        rows, regions = self._table.order_rows, self._homes.reachable()
+        used = {rows.row_of(database_prefix(number)) for number in numbers}
+        united = [
+            each for each in self._table.order_moves()
+            if each.prefix in used or (client_key(own := keys_prefix(each.prefix)) and database_of(own) in (0, *numbers))
+        ]  # fmt: skip
+        homes = [each.region or "" for each in united]
+        if len({*homes}) > 1 and regions.keys() >= {*homes} and all(each.cut is not None for each in united):
+            region = max(homes, key=lambda name: sum(self._may_serve(name, each.prefix) for each in united))
+            for each in united:
+                if self._may_serve(region, each.prefix) and (each.region, each.pinned) != (region, True):
+                    await self._move(each.prefix, region, "a command has used keys of two homes", pinned=True)
+
+    async def _move(self, prefix: bytes, region: str, cause: str, *, force: bool = False, pinned: bool = False) -> None:
+        await self._mover.move_order(prefix, region, force=force, pinned=pinned)
+        logger.info("%s is now the home of %s, because %s [event=order_home_moved]", region, name_of(prefix), cause)
+
+    # -- the use
+
+    async def _count(self) -> None:
+        while True:
+            await next_poll(SLICE_SECONDS)
+            (counts, keys), users = self._frontend.levels.use.take(), {**self._users(), 0: self._region}
+            uses = [Use(users[region], number, count) for (region, number), count in counts.items()]
+            self._recent.add(uses, sum(each.count for each in uses if each.region != self._region), keys)
+            if self._is_first() and any(map(self._follows_use, self._table.order_moves())):
+                await self._attempt(self._follow_use)
+            else:
+                self._following = Following()
+
+    def _follows_use(self, row: Move) -> bool:
+        return row.region == self._region and not row.pinned and self._table.serves(row)
+
+    async def _follow_use(self) -> None:
+        answers = await self._broadcast.ask(self._region, USE, b"", ASK_SECONDS)
+        if answers is None or answers.silent:
+            return  # a move needs every node of its old home
+        uses = [use for data in answers.by_node.values() for use in msgspec.msgpack.decode(data, type=list[Use])]
+        # Database 0 comes last, because its row covers the databases that have none.
+        for number, region in sorted(self._following.note(trio.current_time(), uses).items(), reverse=True):
+            prefix = ORDER_MARK + database_prefix(number)
+            row = self._table.newest(self._table.order_rows.row_of(keys_prefix(prefix)) or ORDER_MARK)
+            if region == self._region or not (self._follows_use(row) and self._may_serve(region, prefix)):
+                continue
+            for other in map(database_prefix, () if number else self._following.used()):
+                if other and self._table.order_rows.row_of(other) == ORDER_MARK:
+                    await self._move(ORDER_MARK + other, self._region, "database 0 is leaving it")
+            await self._move(prefix, region, "nearly all of them have come from there for a minute")
+
+    # -- status
+
+    def shown(self) -> dict[str, Any]:
+        """The homes of ordered commands, and the round trips that this node has served in the last minute."""
+        rows = self._table.order_moves() if self._table.ordering.is_used else []
+        homes = [
+            {"name": name_of(each.prefix), "region": each.region, "pinned": each.pinned,
+             "failover": "automatic" if each.next_voters else "manual"}
+            for each in rows if each.region
+        ]  # fmt: skip
+        return {"homes": homes, "round_trips": self._recent.round_trips()}
+
+    def problems(self) -> list[str]:
+        """The homes that are lost and do not fail over."""
+        regions = self._broadcast.regions()
+        lost = (each for each in self._table.order_moves() if not (each.voters or regions.get(each.region or "", True)))
+        return [
+            f"{name_of(each.prefix)} (locks, pops, scripts) stop in {self._region}, which cannot reach their home "
+            f"{each.region}. If it is down, run `{move_command(each.prefix, self._region)} --force`"
+            for each in lost if self._table.ordering.is_used
+        ]  # fmt: skip
