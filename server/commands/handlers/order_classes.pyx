@@ -3,10 +3,9 @@
 cimport cython
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport free, qsort
-from libc.string cimport strncpy
+from libc.string cimport strcmp, strncpy
 
 from everwrite.keys.changes.change_cursor cimport user_key_hash
-from everwrite.server.commands.handlers.internal.group_commands cimport run_exec
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_READ, FAMILY_WRITE, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next,
 )
@@ -117,7 +116,7 @@ cdef class OrderClasses:
                 return False
             rule = &self.rules[command.index]
             return self._is_ordered(command, args, count, rule.order == ENCLOSED and rule.commands_at == 0)
-        if command.run == run_exec and args[<int>EXEC_VERSIONS].size:
+        if strcmp(command.text, b"ew.exec") == 0 and args[<int>EXEC_VERSIONS].size:
             return True
         self.families = 0
         found = self._add_packed(args[2]) if rule.commands_at == PACKED else self._add_text(args[rule.commands_at])

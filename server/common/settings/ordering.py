@@ -7,9 +7,13 @@ from typing import Final, NamedTuple
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.common.settings.global_settings import Settings
 
-__all__ = ["GIVES_UP", "UNORDERED", "Ordering", "ordering_in"]
+__all__ = ["GIVES_UP", "UNORDERED", "WITHOUT_WITNESS", "Ordering", "ordering_in"]
 
 GIVES_UP: Final = "two regions can then take the same lock, job or token"
+WITHOUT_WITNESS: Final = (
+    "With two regions and no witness, the loss of their home stops locks, pops and scripts until an operator moves it. "
+    "Add a witness for automatic failover."
+)
 
 
 class Ordering(NamedTuple):

@@ -63,9 +63,9 @@ class OrderSteward:
         self._broadcast, self._frontend, self._default = broadcast, frontend, default
         self._may_order, self._living, self._met, self._users = may_order, living, met, users
         self._ordering = ordering_in({}, default)
-        self._recent, self._following = RecentUse(), Following()
+        self.recent, self._following = RecentUse(), Following()
         self._vacant_since: dict[bytes, float] = {}
-        broadcast.handlers[USE] = lambda _payload: msgspec.msgpack.encode(self._recent.latest)
+        broadcast.handlers[USE] = lambda _payload: msgspec.msgpack.encode(self.recent.latest)
 
     def follow(self, settings: Settings) -> None:
         """Apply the settings."""
@@ -194,7 +194,7 @@ class OrderSteward:
             await next_poll(SLICE_SECONDS)
             (counts, keys), users = self._frontend.levels.use.take(), {**self._users(), 0: self._region}
             uses = [Use(users[region], number, count) for (region, number), count in counts.items()]
-            self._recent.add(uses, sum(each.count for each in uses if each.region != self._region), keys)
+            self.recent.add(uses, sum(each.count for each in uses if each.region != self._region), keys)
             if self._is_first() and any(map(self._follows_use, self._table.order_moves())):
                 await self._attempt(self._follow_use)
             else:
@@ -221,15 +221,26 @@ class OrderSteward:
 
     # -- status
 
-    def shown(self) -> dict[str, Any]:
-        """The homes of ordered commands, and the round trips that this node has served in the last minute."""
-        rows = self._table.order_moves() if self._table.ordering.is_used else []
-        homes = [
-            {"name": name_of(each.prefix), "region": each.region, "pinned": each.pinned,
-             "failover": "automatic" if each.next_voters else "manual"}
-            for each in rows if each.region
-        ]  # fmt: skip
-        return {"homes": homes, "round_trips": self._recent.round_trips()}
+    def shown(self) -> list[dict[str, Any]]:
+        """The homes of ordered commands."""
+        return [
+            {
+                "name": name_of(each.prefix),
+                "region": each.region,
+                "pinned": each.pinned,
+                "failover": "automatic" if each.next_voters else "manual",
+            }
+            for each in self._table.order_moves()
+            if each.region and self._table.ordering.is_used
+        ]
+
+    def rule_of(self, number: int, name: bytes) -> str:
+        """Where the ordered commands of a global key without an owner run, for `everwrite why`."""
+        if not self._table.ordering.orders(number, name):
+            return "ordered commands: run in the client's region (ordering = local, one region, or not finalized)"
+        row = self._table.order_rows.row_of(database_prefix(number) + name)
+        home = self._table.newest(row or ORDER_MARK).region or "a home that is not chosen yet"
+        return f"ordered commands: run in {home}, and cost a round trip in other regions (ordering = home)"
 
     def problems(self) -> list[str]:
         """The homes that are lost and do not fail over."""

@@ -10,7 +10,7 @@ import msgspec
 
 from everwrite.crdt.database_keys import client_key, database_number, database_of
 
-__all__ = ["SLICE_SECONDS", "Following", "RecentUse", "Use"]
+__all__ = ["PREFIXES_MAX", "SLICE_SECONDS", "Following", "RecentUse", "RoundTrips", "Use"]
 
 SLICE_SECONDS: Final = 10.0
 SLICES: Final = 6
@@ -28,6 +28,14 @@ class Use(msgspec.Struct, array_like=True, frozen=True):
     count: int
 
 
+class RoundTrips(msgspec.Struct, frozen=True):
+    """About how many ordered commands of other regions a node has run on a prefix in the last minute."""
+
+    database: int
+    prefix: str
+    count: int
+
+
 class RecentUse:
     """A node's counts of the last minute."""
 
@@ -41,10 +49,10 @@ class RecentUse:
         prefixes = Counter((database_number(database_of(key)), _prefix_of(client_key(key))) for key in sampled_keys)
         self._remote.append(Counter({each: round(n * remote / len(sampled_keys)) for each, n in prefixes.items()}))
 
-    def round_trips(self) -> list[dict[str, object]]:
+    def round_trips(self) -> list[RoundTrips]:
         """The prefixes with the most ordered commands from other regions, for status."""
         return [
-            {"database": number, "prefix": prefix.decode(errors="backslashreplace"), "per_minute": count}
+            RoundTrips(number, prefix.decode(errors="backslashreplace"), count)
             for (number, prefix), count in sum(self._remote, Counter[tuple[int, bytes]]()).most_common(PREFIXES_MAX)
         ]
 

@@ -12,6 +12,7 @@ from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, Release
 from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.control.witness.messages import WitnessView
+from everwrite.server.requests.homes.order_use import RoundTrips
 from everwrite.server.replication.protocol.peer import Refusal
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
 from everwrite.server.services.inspection.findings import NO_WITNESS_SETTING
@@ -160,6 +161,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     preset_problem: str = ""
     takeovers: list[str] = []
     failover_problems: list[str] = []
+    round_trips: list[RoundTrips] = []
     lost_writes: list[str] = []
     missing_writes: list[str] = []
     missing_links: list[str] = []  # as REGION/NODE

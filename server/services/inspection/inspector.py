@@ -32,6 +32,7 @@ from everwrite.server.services.inspection.cluster_checks import backup_age_secon
 from everwrite.server.services.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
 from everwrite.server.services.inspection.key_report import key_page, key_report
 from everwrite.server.services.inspection.node_checks import EXPECTED_CODES
+from everwrite.server.services.inspection.ordering_notes import ordering_notes
 from everwrite.server.services.inspection.problems import Occurrence, find_problems, problem_fields
 from everwrite.server.services.inspection.upgrade_status import UpgradeStatus, upgrade_status
 
@@ -150,8 +151,11 @@ class Inspector:
         await self._refresh(STATUS_SECONDS)
         status = self._summary(self._reports)
         problems = find_problems(status)
+        trips = [each for report in self._reports.values() if not isinstance(report, str) for each in report.round_trips]
+        voters = len(status["regions"]) + bool(status["witness"])
         return {
             **status,
+            "ordering": [*ordering_notes(self._node.orders.shown(), trips, voters)],
             "backup_age_seconds": backup_age_seconds(status),
             **problem_fields(problems),
             "expected_error_codes": EXPECTED_CODES,
@@ -457,6 +461,7 @@ class Inspector:
             preset_problem=node.presets.problem(),
             takeovers=node.standby.problems() + node.stranded.problems(),
             failover_problems=node.home_leases.problems() + node.move_sync.problems() + node.orders.problems(),
+            round_trips=node.orders.recent.round_trips(),
             lost_writes=node.lost_writes.problems(),
             missing_writes=node.replicator.filling.problems(),
             missing_links=sorted({*node.replicator.membership.missing_links(), *node.replicator.monitor.lost()}),

@@ -17,8 +17,11 @@ _POLICIES: Final = {
 }
 
 
-def key_rules(rules: EffectiveRules, number: int, key: bytes, region: str) -> list[str]:
-    """The rules of a key as the clients of a region name it, each with the setting behind it."""
+def key_rules(rules: EffectiveRules, number: int, key: bytes, region: str, ordering: str) -> list[str]:
+    """The rules of a key as the clients of a region name it, each with the setting behind it.
+
+    `ordering`: the line for a key that several regions write.
+    """
     keys = rules.of_key(number, key, region)
     sources = rules.sources(keys)
     scope, stored = "global, one key for all regions", ", ".join(keys.stored_in) or "no region"
@@ -38,4 +41,5 @@ def key_rules(rules: EffectiveRules, number: int, key: bytes, region: str) -> li
     ]
     if keys.limit.size:
         lines.append(("limit", limit_text(keys.pool, keys.limit), sources.limit))
-    return [f"{name}: {text} ({', '.join(source) or 'the default'})" for name, text, source in lines]
+    shown = [f"{name}: {text} ({', '.join(source) or 'the default'})" for name, text, source in lines]
+    return shown + [ordering] * (len(keys.writers) > 1)

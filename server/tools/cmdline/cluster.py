@@ -219,6 +219,7 @@ def _replace_text(file: Path, text: str) -> None:
 
 
 def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str, plan: Any = None) -> None:
+    from everwrite.server.common.settings.ordering import WITHOUT_WITNESS
     from everwrite.server.tools.labs.view import columns
 
     if output == "json":
@@ -235,6 +236,8 @@ def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str
     if parsed.kubernetes:
         install = f"Install {directory / 'kubernetes' / 'chart'} with Helm, and the regions' values files beside it."
     echo_line(f"{install} Keep {directory} private, and back it up.")
+    if len(parsed.regions) == 2 and not parsed.witness:
+        echo_line(WITHOUT_WITNESS)
     echo_line(f"{directory / 'monitoring'} has the files for Prometheus and Grafana.")
     echo_line(
         f"To log in, use {directory / 'password'}" + (f" and {directory / 'ca.pem'}." if parsed.client_tls else ".")

@@ -103,7 +103,7 @@ def _move_ordered(address: str, database: str, body: dict[str, object], output: 
     if database not in ("all", *map(str, range(DATABASES))):
         raise click.UsageError(f"--ordered takes `all` or a number from 0 to {DATABASES - 1}, not {database!r}")
     body |= {} if database == "all" else {"database": int(database)}
-    homes = call_node(address, "POST", "/v1/homes/ordered", json.dumps(body).encode())["homes"]
+    homes = call_node(address, "POST", "/v1/homes/ordered", json.dumps(body).encode())
     rows = [(x["name"], x["region"], "pinned" if x["pinned"] else "follows the use", x["failover"]) for x in homes]
     titles = "commands", "home", "placement", "failover"
     click.echo(json.dumps(homes, indent=2) if output == "json" else columns([titles, *rows]))

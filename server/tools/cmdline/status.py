@@ -91,8 +91,8 @@ def _watch(address: str, found: Any, ignored: tuple[str, ...]) -> None:
     """Print each change of a region's state, and each problem that begins or ends, until interrupted."""
 
     def problems_in(found: Any) -> dict[object, Occurrence]:
-        # A problem stays the same while only its figures or clients change. Names such as eu-1 are no figures.
-        changing = r"(?<![\w-])(?<!database )\d[\d,.]*( (s|min|h|d)\b)?|\. Clients of these keys: .*"
+        # A problem stays the same while only its figures change. Names such as eu-1 are no figures.
+        changing = r"(?<![\w-])(?<!database )\d[\d,.]*( (s|min|h|d)\b)?"
         return {re.sub(changing, "", each.cause): each for each in find_problems(found, ignored)}
 
     events, problems, failure = found.get("events", []), problems_in(found), ""
@@ -159,6 +159,8 @@ def _show(found: Any) -> None:
         for event in events[-EVENTS_SHOWN:]:
             echo_line(_event_line(event))
         click.echo()
+    for line in found.get("ordering", ()):
+        echo_line(line)
     for rule in found["residency"]["rules"] if found.get("residency") else ():
         echo_line(f"residency {'holds' if found['residency']['hold'] else 'is pending'}: {rule}")
     for each in found.get("operations", ()):

@@ -37,9 +37,14 @@ def finalize(address: str, output: str, yes: bool) -> None:
     Every node must be running the new release. Afterwards none can return to the previous one.
     """
     found = call_node(address, "GET", "/v1/upgrade")
-    if not (yes or found["finalized"] or found["obstacles"]) and sys.stdin.isatty():
-        echo_line("No node will be able to return to an earlier release.", err=True)
-        click.confirm("Finalize the upgrade?", abort=True, err=True)
+    if not (found["finalized"] or found["obstacles"]):
+        echo_line(
+            "No node will be able to return to an earlier release. With several regions, locks, pops and scripts begin "
+            "to run at one home, unless the nodes have `ordering = \"local\"`.",
+            err=True,
+        )
+        if not yes and sys.stdin.isatty():
+            click.confirm("Finalize the upgrade?", abort=True, err=True)
     _show(call_node(address, "POST", "/v1/upgrade/finalize"), output)
 
 

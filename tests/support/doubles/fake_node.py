@@ -405,6 +405,7 @@ class FakeNode:
         self.intake = FakeIntake()
         self.forwarded = {"us-east-1": 4}
         self.homes = self.mover = self.forwarder = FakeHomes()
+        self.orders = SimpleNamespace(shown=list, rule_of=lambda _number, _name: "ordered commands: run in apac")
         self.standby = FakeStandby()
         self.http_buffers = ByteBudget(256 << 20)
         self.configuration = alone(open_store(1), resolvers=("shop.carts:merge",))

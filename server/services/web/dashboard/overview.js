@@ -77,6 +77,8 @@ export const overview = {
     const notices = [...cluster.problem_details, ...(upgrade ? [{ cause: upgrade }] : [])];
     byId("problems").parentElement.hidden = notices.length === 0;
     render(byId("problems"), notices.map(problem));
+    byId("ordering").parentElement.hidden = !cluster.ordering?.length;
+    render(byId("ordering"), (cluster.ordering ?? []).map((cause) => problem({ cause })));
     renderOperations(cluster.operations);
     drawMap(byId("map"), cluster, (region) => commandRate(latest, region), (one, other) => isCut(state.lab, one, other));
     history.render(state);

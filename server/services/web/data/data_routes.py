@@ -104,7 +104,8 @@ def data_routes(node: HttpNode) -> list[Route]:
         held_by = {} if dot is None else await node.intake.held_by(key, {dot["origin"]: dot["timestamp"]})
         shown = presentable(found | {"key": name}, node.origin_names())
         assert isinstance(shown, dict)
-        shown |= {"database": number, "rules": key_rules(node.planner.rules(), number, name, node.planner.region)}
+        rules = key_rules(node.planner.rules(), number, name, node.planner.region, node.orders.rule_of(number, name))
+        shown |= {"database": number, "rules": rules}
         return json_response(shown | {"policy": node.policies.policy_of(key).name, "held_by": held_by})
 
     return [

@@ -88,7 +88,7 @@ def cluster_routes(node: HttpNode) -> list[Route]:
         for each in regions:
             keys = ranges.get(each["region"], own)
             each.update(instance=keys.instance if keys.is_regional else None, stores=each["region"] in keys.stored_in)
-        lines = key_rules(rules, number, key, node.planner.region)
+        lines = key_rules(rules, number, key, node.planner.region, node.orders.rule_of(number, key))
         return json_response(
             {"key": shown_bytes(key, whole=True), "database": number, "rules": lines, "regions": regions}
         )

@@ -72,7 +72,7 @@ def home_routes(host: Homes, mover: Mover, orders: OrderSteward) -> list[Route]:
         return json_response(host.shown())
 
     async def show_ordered(_request: Request) -> Response:
-        """List the homes of ordered commands, and the round trips that this node has served in the last minute."""
+        """List the homes of ordered commands."""
         return json_response(orders.shown())
 
     @describe(body=OrderMove)

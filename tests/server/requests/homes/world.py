@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from everwrite.server.requests.homes.broadcast import Broadcast
 from everwrite.server.requests.homes.lease_agent import LeaseAgent
 from everwrite.server.requests.homes.move_sync import MoveSync
 from everwrite.server.requests.homes.mover import Mover
+from everwrite.server.requests.homes.order_steward import OrderSteward
 from everwrite.server.requests.rpc.rpc import Outcome, Server
 from everwrite.server.requests.rpc.witness_link import WitnessLink
 from tests.support.doubles.homes import HomeParts
@@ -66,6 +68,19 @@ class Node:
         self.mover = Mover(store, self.homes, node=name, electorate=self.leases.electorate, check_change=AsyncMock())
         if world.is_finalized:
             self.leases.follow_voters_with(self.mover)
+        # Ordered commands that the node has run, by the code of the client's region and by database.
+        self.used = Counter()
+        self.levels = SimpleNamespace(crossed=0, use=SimpleNamespace(take=self._take_use))
+        self.orders = OrderSteward(
+            self.homes, self.mover, self.broadcast, SimpleNamespace(levels=self.levels, loading=False),
+            default=world.ordering, may_order=lambda: True, living=lambda: [name, *coordination.living_neighbours()],
+            met=lambda: world.met, users=lambda: {ord(each): each for each in world.regions},
+        )  # fmt: skip
+        self.switch._leave = self.orders.leave
+
+    def _take_use(self):
+        used, self.used = self.used, Counter()
+        return used, []
 
     async def run(self) -> None:
         with self.scope:
@@ -73,6 +88,7 @@ class Node:
                 nursery.start_soon(self.homes.run)
                 nursery.start_soon(self.sync.run)
                 nursery.start_soon(self.leases.run)
+                nursery.start_soon(self.orders.run)
                 # These stores have no keys to adopt or repair.
                 while True:
                     await trio.sleep(0.1)
@@ -88,8 +104,8 @@ class Node:
 class World:
     """`nodes` are those that run. `isolated` regions reach no other."""
 
-    def __init__(self, names: str, *, is_finalized: bool) -> None:
-        self.is_finalized = is_finalized
+    def __init__(self, names: str, *, is_finalized: bool, ordering: str = "local") -> None:
+        self.is_finalized, self.ordering = is_finalized, ordering
         self.stores = {name: open_store(number) for number, name in enumerate(names.split(), 1)}
         self.regions = {name[0] for name in self.stores}
         self.met = set(self.regions)
@@ -136,11 +152,13 @@ class World:
             await trio.sleep(0.05)
 
 
-def play(names: str, main: Callable[[World], Awaitable[None]], *, is_finalized: bool = False) -> None:
+def play(
+    names: str, main: Callable[[World], Awaitable[None]], *, is_finalized: bool = False, ordering: str = "local"
+) -> None:
     """Run `main` once the nodes with these names have started. Homes get voters unasked only if it `is_finalized`."""
 
     async def run() -> None:
-        world = World(names, is_finalized=is_finalized)
+        world = World(names, is_finalized=is_finalized, ordering=ordering)
         async with trio.open_nursery() as world.nursery:
             world.start(*world.stores)
             await trio.sleep(0.5)

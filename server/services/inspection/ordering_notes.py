@@ -1,0 +1,31 @@
+"""What ordering costs, in lines for status and the dashboard."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from everwrite.server.common.settings.ordering import GIVES_UP, WITHOUT_WITNESS
+from everwrite.server.requests.homes.order_use import PREFIXES_MAX, RoundTrips
+
+__all__ = ["ordering_notes"]
+
+
+def ordering_notes(homes: Iterable[Mapping[str, Any]], round_trips: Iterable[RoundTrips], voters: int) -> Iterator[str]:
+    """`homes`: as in `OrderSteward.shown`. `round_trips`: of all nodes. `voters`: the regions, and the witness."""
+    for each in homes:
+        placement = "pinned" if each["pinned"] else "follows the use"
+        yield f"{each['name']} run in {each['region']} ({placement}, {each['failover']} failover)"
+    if homes and voters == 2:
+        yield WITHOUT_WITNESS
+    counts = Counter[tuple[int, str]]()
+    for trips in round_trips:
+        counts[trips.database, trips.prefix] += trips.count
+    for (number, prefix), count in counts.most_common(PREFIXES_MAX):
+        setting = f"buckets.{prefix}.ordering=local" if prefix else f"databases.{number}.ordering=local"
+        yield (
+            f"{f'{prefix}*' if prefix else 'scripts without keys'} in database {number}: about {count:,} round trips in "
+            f"the last minute. `everwrite config set {shlex.quote(setting)}` ends them; {GIVES_UP}"
+        )

@@ -1,0 +1,124 @@
+"""With default settings, commands that need an order have one across regions. Real processes."""
+
+import json
+import time
+import urllib.error
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+import redis
+
+from tests.cluster.processes import HOST, everwrite, http_get, running_lab
+from tests.support import eventually
+
+ROUNDS = 10
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory):
+    with running_lab(tmp_path_factory.mktemp("ordering"), wan=True) as lab:
+        eventually(lambda: [each["failover"] for each in homes(lab, lab.regions[0])] == ["automatic"], seconds=30)
+        yield lab
+
+
+def homes(lab, region):
+    return json.loads(http_get(lab.port(region, "http"), "/v1/homes/ordered")[1])
+
+
+def operate(lab, region, *words, check=True):
+    return everwrite(*words, f"--node={HOST}:{lab.port(region, 'http')}", cwd=lab.folder, check=check)
+
+
+def in_all(lab, action):
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(action, lab.clients()))
+
+
+def test_a_lock_has_one_holder_who_sees_the_last_holders_writes(lab):
+    def count(client):
+        for _ in range(3):
+            while not client.set("lock", 1, nx=True, px=20_000):
+                time.sleep(0.01)
+            client.set("count", int(client.get("count") or 0) + 1)
+            client.delete("lock")
+
+    in_all(lab, count)
+    eventually(lambda: [client.get("count") for client in lab.clients()] == [b"9"] * 3)
+
+
+def test_each_job_is_popped_once(lab):
+    lab.clients()[1].rpush("jobs", *range(ROUNDS))
+    eventually(lambda: all(client.llen("jobs") == ROUNDS for client in lab.clients()))
+    popped = in_all(lab, lambda client: [int(job) for _, job in iter(lambda: client.blpop("jobs", 0.5), None)])
+    assert sorted(job for jobs in popped for job in jobs) == [*range(ROUNDS)]
+
+
+def test_a_script_and_a_watch_keep_their_limits(lab):
+    script = "local n = redis.call('incr', KEYS[1]) return n <= 5 and 1 or 0"
+    assert sum(in_all(lab, lambda client: sum(client.eval(script, 1, "limit") for _ in range(4)))) == 5
+
+    def add_one(pipe):
+        value = int(pipe.get("sum") or 0)
+        pipe.multi()
+        pipe.set("sum", value + 1)
+
+    in_all(lab, lambda client: client.transaction(add_one, "sum"))
+    eventually(lambda: [client.get("sum") for client in lab.clients()] == [b"3"] * 3)
+
+
+def test_http_creates_a_key_once(lab):
+    def create(region):
+        url = f"http://{HOST}:{lab.port(region, 'http')}/v1/keys/once"
+        try:
+            with urllib.request.urlopen(urllib.request.Request(url, b"v", {"If-None-Match": "*"}, method="PUT")):
+                return "created"
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code
+
+    with ThreadPoolExecutor() as pool:
+        assert sorted(pool.map(create, lab.regions), key=str) == [412, 412, "created"]
+
+
+@pytest.mark.slow
+def test_status_names_the_cost_and_its_advice_ends_it(lab):
+    away = next(region for region in lab.regions if region != homes(lab, lab.regions[0])[0]["region"])
+    client, setting = lab.client(away), "buckets.login:.ordering=local"
+
+    def advised():
+        client.set("login:1", 1, nx=True)
+        return setting in " ".join(json.loads(http_get(lab.port(away, "http"), "/v1/cluster")[1])["ordering"])
+
+    eventually(advised, seconds=60)
+    operate(lab, away, "config", "set", setting, "--yes")
+    try:
+        lab.cut_all()
+        assert client.set("login:2", 1, nx=True)
+        assert client.set("plain", 1)
+        with pytest.raises(redis.BusyLoadingError):
+            client.set("lock:2", 1, nx=True)
+    finally:
+        lab.heal()
+
+
+@pytest.mark.slow
+def test_a_blocked_worker_outlives_the_homes_region(lab):
+    lost, worker, producer = lab.regions
+    eventually(lambda: operate(lab, worker, "home", "move", "--ordered", "all", lost, check=False).returncode == 0)
+    eventually(lambda: lab.client(worker).set("probe", 1, get=True))
+
+    def take():
+        with redis.Redis(HOST, lab.port(worker)) as client:
+            for _ in range(5):
+                with suppress(redis.BusyLoadingError):
+                    return client.blpop("work", 60)
+        return None
+
+    with ThreadPoolExecutor() as pool:
+        taken = pool.submit(take)
+        lab.control("kill", lost)
+        lab.client(producer).rpush("work", "job")
+        assert taken.result() == (b"work", b"job")
+    assert homes(lab, worker)[0]["region"] != lost

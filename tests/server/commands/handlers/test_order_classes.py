@@ -1,0 +1,61 @@
+"""Which commands are ordered."""
+
+import shlex
+
+import pytest
+from redis.connection import Connection
+
+from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.commands.handlers.merges import Order
+from everwrite.server.commands.handlers.order_classes import OrderClasses
+from everwrite.server.commands.scripting.catalog import Catalog
+from tests.support.stores import open_store
+
+ORDERED = """SET k v NX; SET k v px 5 xx; SET k v GET; SET k v IFEQ a; SETNX k v; MSETNX k v; MSETEX 1 k v XX; GETDEL k
+GETSET k v; APPEND k v; HSETNX k f v; HSETEX k FXX FIELDS 1 f v; HGETDEL k FIELDS 1 f; HDEL k f; SREM k m; ZREM k m
+LREM k 0 v; ZADD k NX 1 m; ZADD k CH XX 1 m; GEOADD k NX 1 1 m; LPOP k; BRPOP k 0; LMOVE a b LEFT LEFT; SPOP k
+ZPOPMIN k; RPUSHX k v; LSET k 0 v; RENAME a b; COPY a b; RESTORE k 0 x; XADD k * f v; XGROUP CREATE k g $
+XREADGROUP GROUP g c STREAMS k >; XAUTOCLAIM k g c 0 0; JSON.SET k $ 1 NX; JSON.SET k $.a 1; JSON.MSET a $ 1 b .x 1
+FCALL f 0; EVAL 'return redis.call("set", "k", 1)' 0; EVAL 'return redis.call(ARGV[1])' 0 get
+EVAL 'local c = redis.call return c("del", "k")' 0; EVALSHA 0123456789012345678901234567890123456789 0"""
+LOCAL = """GET k; SET k NX; SET nx xx EX 5; SET k v KEEPTTL; MSET k nx; DEL k; INCR k; HSET k f v; SADD k m; RPUSH k v
+HSETEX k EX 5 FIELDS 1 nx xx; ZADD k 1 nx; ZADD k GT 1 xx; LTRIM k 0 1; EXPIRE k 1; XACK k g 1-1; COPY a b REPLACE
+RESTORE k 0 x REPLACE; JSON.SET k $ 1; ZREMRANGEBYRANK k 0 1; PFADD k a; EVAL 'return redis.call("get", "k")' 0
+EVAL_RO 'return redis.call(ARGV[1])' 0; SETNX k"""
+
+
+def commands(text):
+    return [[word.encode() for word in shlex.split(each)] for each in text.replace("\n", ";").split(";")]
+
+
+@pytest.fixture(scope="module")
+def classes():
+    return OrderClasses(Catalog(open_store(1)))
+
+
+def test_commands_that_decide_or_hand_out_are_ordered(classes):
+    assert [words for words in commands(ORDERED) if not classes.orders(words)] == []
+
+
+def test_commands_that_merge_are_local(classes):
+    assert [words for words in commands(LOCAL) if classes.orders(words)] == []
+
+
+@pytest.mark.parametrize(
+    ("enclosed", "versions", "is_ordered"),
+    [
+        ("SET a 1; RPUSH b 1; SREM c m; GET d", b"", False),
+        ("SET a 1", b"watched", True),
+        ("ZADD a 1 m; ZCOUNT a 0 1", b"", True),
+        ("SET a 1; LPOP b", b"", True),
+    ],
+)
+def test_a_transaction_is_ordered_if_it_watches_takes_or_reads_what_it_writes(classes, enclosed, versions, is_ordered):
+    text = b"".join(Connection().pack_commands(commands(enclosed)))
+    assert classes.orders([b"EW.EXEC", b"2", text, versions, b"a"]) == is_ordered
+
+
+def test_every_write_of_keys_has_a_class():
+    writes = [row for row in TABLE if row.writes and row.keys]
+    assert [row.name for row in writes if row.merge is None or row.merge.order not in Order] == []
+    assert len(writes) > 100
