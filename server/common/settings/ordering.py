@@ -39,7 +39,9 @@ UNORDERED: Final = Ordering(default=False)
 
 def ordering_in(settings: Settings, default: str) -> Ordering:
     """`default`: the node's own setting."""
-    chosen = {path.removesuffix(".ordering"): at == "home" for path, at in settings.items() if path.endswith(".ordering")}
+    chosen = {
+        path.removesuffix(".ordering"): at == "home" for path, at in settings.items() if path.endswith(".ordering")
+    }
     buckets = [(path.partition(".")[2].encode(), at) for path, at in chosen.items() if path.startswith("buckets.")]
     return Ordering(
         chosen.get("replication", default == "home"),

@@ -14,7 +14,16 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.requests.homes.homes import UNDO_SECONDS, Homes, refused
-from everwrite.server.requests.homes.moves import Intent, Move, Owner, complete, database_with, is_order, keys_prefix, name_of
+from everwrite.server.requests.homes.moves import (
+    Intent,
+    Move,
+    Owner,
+    complete,
+    database_with,
+    is_order,
+    keys_prefix,
+    name_of,
+)
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

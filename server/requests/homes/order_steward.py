@@ -161,7 +161,10 @@ class OrderSteward:
             return
         if vacant:
             turns = [each for each in sorted(self._homes.reachable()) if self._may_serve(each, vacant[0])]
-            if now >= self._vacant_since[vacant[0]] + (turns.index(self._region) + (vacant[0] in orphans)) * TURN_SECONDS:
+            if (
+                now
+                >= self._vacant_since[vacant[0]] + (turns.index(self._region) + (vacant[0] in orphans)) * TURN_SECONDS
+            ):
                 await self._move(vacant[0], self._region, "they had none", force=True)
         elif rows and not regions:
             await self._mover.move_order(rows[0].prefix, None, force=True)

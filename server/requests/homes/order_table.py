@@ -81,7 +81,7 @@ def vacancies(rows: OrderRows) -> list[bytes]:
     found = {database_prefix(database_number(database_of(each))) + client_key(each) for each in vacant}
     if rows.ordering.is_used and ORDER_MARK not in dict(rows.regions):
         found.add(b"")
-    return [ORDER_MARK + each for each in sorted(found, key=lambda each: (len(client_key(each)), each))]
+    return [ORDER_MARK + each for each in sorted(found, key=lambda each: (len(client_key(each)), len(each), each))]
 
 
 @lru_cache(maxsize=8)

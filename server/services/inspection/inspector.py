@@ -151,7 +151,9 @@ class Inspector:
         await self._refresh(STATUS_SECONDS)
         status = self._summary(self._reports)
         problems = find_problems(status)
-        trips = [each for report in self._reports.values() if not isinstance(report, str) for each in report.round_trips]
+        trips = [
+            each for report in self._reports.values() if not isinstance(report, str) for each in report.round_trips
+        ]
         voters = len(status["regions"]) + bool(status["witness"])
         return {
             **status,

@@ -40,7 +40,7 @@ def finalize(address: str, output: str, yes: bool) -> None:
     if not (found["finalized"] or found["obstacles"]):
         echo_line(
             "No node will be able to return to an earlier release. With several regions, locks, pops and scripts begin "
-            "to run at one home, unless the nodes have `ordering = \"local\"`.",
+            'to run at one home, unless the nodes have `ordering = "local"`.',
             err=True,
         )
         if not yes and sys.stdin.isatty():

@@ -97,7 +97,8 @@ def test_status_names_the_cost_and_its_advice_ends_it(lab):
         lab.cut_all()
         assert client.set("login:2", 1, nx=True)
         assert client.set("plain", 1)
-        with pytest.raises(redis.BusyLoadingError):
+        # Until the cut is noticed, the command is sent, and its outcome is unknown.
+        with pytest.raises(redis.RedisError, match="home region"):
             client.set("lock:2", 1, nx=True)
     finally:
         lab.heal()

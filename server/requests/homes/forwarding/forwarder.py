@@ -307,7 +307,11 @@ class HomeForwarder:
     ) -> bytes | None:
         """The encoded answer to a deferred `Command`; None if it was not run. Raises `WriteTimeout`."""
         leaders = self.leaders.by_region.get(home, ())
-        own = (each for each in leaders if self._partition(keys[0] if keys else b"", each) in partitions_in(each.partitions))
+        own = (
+            each
+            for each in leaders
+            if self._partition(keys[0] if keys else b"", each) in partitions_in(each.partitions)
+        )
         if (leader := next(own, None)) is None:
             await self._ask(home, Look(""), seconds_until(deadline))
             return None

@@ -108,6 +108,7 @@ def test_two_regions_wait_for_the_command_that_status_prints():
 def test_the_home_moves_before_a_drain(down):
     async def main(world):
         await passes(world, 5)
+        await world.nodes["a1"].mover.move(b"jobs:", "")
         world.kill(*{"": (), "c1": ("c1", "c2"), "c2": ("c2",)}[down])
         await world.nodes["a1"].switch.drain("a", "b")
         assert "a" not in homes(world)
