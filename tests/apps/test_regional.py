@@ -1,6 +1,5 @@
 """Job queues with the same configuration in three regions run every job once, if their database is regional."""
 
-import re
 from contextlib import ExitStack
 
 import pytest
@@ -122,20 +121,15 @@ def test_a_killed_region_is_drained_after_a_takeover(library, tmp_path):
         assert apac.hgetall("runs") == runs | {b"0": b"%d" % (int(runs[b"0"]) + 1)}
 
 
-@pytest.mark.parametrize(("library", "prefix"), [("celery", "celery"), ("bullmq", "bull:"), ("sidekiq", "queue:")])
-def test_a_queue_in_a_global_database_is_reported(library, prefix, tmp_path):
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_regions_that_share_a_queue_run_every_job_once(library, tmp_path):
     producer, (worker, _) = programs_of(library, tmp_path)
     with running_lab(tmp_path, regions=2) as lab, ExitStack() as stack:
         urls = [f"redis://{HOST}:{lab.port(region)}/1" for region in lab.regions]
         clients = [stack.enter_context(client(lab.port(region), db=1)) for region in lab.regions]
-        run(["env", "JOBS=10", *producer], urls[0])
-        clients[0].set("replicated", 1)
-        eventually(lambda: clients[1].exists("replicated"))
-        lab.control("cut", *lab.regions)
         for url in urls:
-            stack.enter_context(running(worker, url))
-        eventually(lambda: all(each.hlen("runs") == 10 for each in clients), seconds=HANG_SECONDS)
-        lab.heal()
-        line = f"keys with the prefix {prefix} in database 1: .*`everwrite config set databases.1.scope=regional`"
-        node = f"--node={HOST}:{lab.port('us-east', 'http')}"
-        eventually(lambda: re.search(line, everwrite("status", node, cwd=tmp_path).stdout))
+            stack.enter_context(running(worker, url, variables={"JOB_SECONDS": "0.2"}))
+        run(["env", "JOBS=100", *producer], urls[0])
+        eventually(lambda: all(each.hlen("runs") == 100 for each in clients), seconds=HANG_SECONDS)
+        assert [each.hvals("runs") for each in clients] == [[b"1"] * 100] * 2
+        assert clients[0].smembers("workers") == {url.encode() for url in urls}

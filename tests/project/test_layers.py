@@ -18,7 +18,7 @@ ENGINE = (
 SERVER = {
     "common": "util process placement dns settings planning",
     "replication": "protocol leadership replicator",
-    "commands": "rdb resp+races handlers+types table auth scripting",
+    "commands": "rdb resp handlers+types table auth scripting",
     "requests": "connections routing eviction reactor pubsub rpc overload quorum homes scatter sessions deferred",
     "search": "steps values messages schema indexing+querying+aggregation serving",
     "control": (

@@ -6,7 +6,6 @@ import pytest
 
 from everwrite.api.expiry import repair_all
 from everwrite.bindings import access
-from everwrite.bindings.races import take_races, watch_races
 from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, at, resync, sharing
 from tests.support.stores import exchange, open_store, send_changes, stream_changes
@@ -233,10 +232,8 @@ def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, val
     assert [(store[KEY], expiry_s(store)) for store in stores] == [(b"7", None)] * 3
 
 
-def test_a_set_that_clears_a_ttl_is_no_race_with_another_set():
+def test_an_increment_adds_to_a_concurrent_set():
     a, b = sharing(2)
-    for store in (a, b):
-        watch_races(store)
     at(1, a, b)
     a[KEY] = b"5"
     access.increment(a, KEY, 7)
@@ -244,7 +241,6 @@ def test_a_set_that_clears_a_ttl_is_no_race_with_another_set():
     b[KEY] = b"5"
     exchange(a, b)
     assert a[KEY] == b[KEY] == b"12"
-    assert take_races(a) == take_races(b) == []
 
 
 @every_way
