@@ -15,7 +15,7 @@ from unittest import mock
 import click
 
 from everwrite.server.commands.handlers.command_table import GROUP_OF, SUBCOMMANDS, TABLE
-from everwrite.server.commands.handlers.merges import Merge, Outcome
+from everwrite.server.commands.handlers.merges import BELOW_ROOT, Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.common.settings import global_settings
 from everwrite.server.common.settings.config import SETTINGS
@@ -50,6 +50,13 @@ GROUP_TITLES = {
     "cluster": "Redis Cluster",
     "everwrite": "Everwrite's own commands",
 }
+CLASSES = {
+    Order.LOCAL: ("local", "It runs in the client's region."),
+    Order.HOME: ("ordered", "It runs at the home."),
+    Order.CLAIM: ("claim", "It is ordered outside a transaction."),
+    Order.SCRIPT: ("script", "It is ordered unless its script only reads."),
+    Order.ENCLOSED: ("enclosed", "The commands that it encloses decide."),
+}
 LOGIN_OPTIONS = click.command("login")(login_options(lambda: None)).params
 
 
@@ -64,22 +71,35 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "".join("| " + " | ".join(escape(cell).replace("|", "\\|") for cell in cells) + " |\n" for cells in lines)
 
 
+def outcome_name(outcome: Outcome) -> str:
+    """The name of an outcome. The manual keeps the word "ordered" for the class."""
+    return "one order" if outcome is Outcome.ORDERED else outcome.name.lower()
+
+
+def class_cell(merge: Merge) -> str:
+    """The class of a write, and the options that change it."""
+    options = ", ".join(merge.other_class).replace(BELOW_ROOT, "a path below the root")
+    other = Order.HOME if merge.order is Order.LOCAL else Order.LOCAL
+    return CLASSES[merge.order][0] + f"; {options}: {CLASSES[other][0]}" * bool(options)
+
+
 def merge_cell(merge: Merge, rules: list[str]) -> str:
     """The outcome of a command and of its options, each with the number of its rule."""
     options = [f"{', '.join(names.split())}: {merge_cell(rule, rules)}" for names, rule in merge.options]
-    return "; ".join([f"{merge.outcome.name.lower()} ({rules.index(merge.text) + 1})", *options])
+    return "; ".join([f"{outcome_name(merge.outcome)} ({rules.index(merge.text) + 1})", *options])
 
 
 def command_group(group: str, rows: list[Row]) -> str:
     """The table of one group of Redis commands, followed by its merge rules."""
     merges = [row.merge for row in rows if row.merge]
     rules = list(dict.fromkeys(rule.text for merge in merges for rule in (merge, *dict(merge.options).values())))
-    columns = ["Command", "Summary", "Categories", *["Across regions"] * bool(rules)]
+    columns = ["Command", "Summary", "Categories", *["Class", "Across regions"] * bool(rules)]
     lines = [
         [
             f"`{row.name.upper().replace('|', ' ')}`",
             f"{row.summary}. {row.differs}".strip(),
             " ".join(category[1:] for category in row.categories),
+            class_cell(row.merge) if row.merge else "",
             merge_cell(row.merge, rules) if row.merge else "",
         ][: len(columns)]
         for row in sorted(rows, key=lambda row: row.name)
@@ -98,9 +118,10 @@ def redis_commands() -> str:
             groups.setdefault(GROUP_OF[row], []).append(row)
     outcomes = table(
         ["Across regions", "If two regions run the command concurrently"],
-        ([outcome.name.lower(), outcome.value] for outcome in Outcome),
+        ([outcome_name(outcome), outcome.value] for outcome in Outcome),
     )
-    return "\n".join([outcomes, *(command_group(group, rows) for group, rows in groups.items())])
+    classes = table(["Class", "Where the write runs"], CLASSES.values())
+    return "\n".join([classes, outcomes, *(command_group(group, rows) for group, rows in groups.items())])
 
 
 def main_settings() -> str:

@@ -1,4 +1,4 @@
-"""Each preset with its unchanged library, in database 0 of three regions, through a partition."""
+"""Unchanged libraries with their presets, and some that have none, in three regions, through a partition."""
 
 import json
 import shutil
@@ -78,7 +78,10 @@ class Site:
 @pytest.fixture
 def site(tmp_path):
     with running_lab(tmp_path) as lab:
-        yield Site(lab, tmp_path)
+        site = Site(lab, tmp_path)
+        # The scenarios isolate the last region, which must not be the home.
+        site.tool("home", "move", "--ordered", REGIONS[0])
+        yield site
 
 
 @pytest.mark.parametrize("library", ["celery", "bullmq", "rq", "sidekiq"])
@@ -146,31 +149,28 @@ def test_docket(site, name, argument):
     site.assert_recognised(argument)
 
 
-@pytest.mark.parametrize(
-    ("argument", "mode", "prefix"),
-    [
-        ("django-cacheops=ops:", "classic", "ops:"),
-        ("django-cacheops-insideout", "insideout", ""),
-        ("django-cacheops-insideout=ops:", "insideout", "ops:"),
-    ],
-)
-def test_cacheops(site, argument, mode, prefix):
-    site.apply(argument)
-    site.play(installed(FRAMEWORKS), "cacheops_regions.py", mode, prefix, "0")
-    site.assert_recognised(argument)
+@pytest.mark.parametrize("prefix", ["", "ops:"])
+def test_cacheops_needs_no_preset(site, prefix):
+    site.play(installed(FRAMEWORKS), "cacheops_regions.py", "classic", prefix, "0")
 
 
-def test_cacheops_without_a_prefix_is_advised_a_home_for_its_database(site):
-    site.tool("config", "set", f"databases.1.home={REGIONS[0]}")
-    site.settle()
-    site.play(installed(FRAMEWORKS), "cacheops_regions.py", "classic", "", "1")
-    assert "databases.N.home=REGION" in everwrite("preset", "suggest", site.urls[0], cwd=site.folder).stdout
+def test_cacheops_insideout(site):
+    site.apply("django-cacheops-insideout=ops:")
+    site.play(installed(FRAMEWORKS), "cacheops_regions.py", "insideout", "ops:", "0")
+    site.assert_recognised("django-cacheops-insideout=ops:")
+
+
+def test_cacheops_insideout_without_a_prefix_is_local_with_its_database(site):
+    site.tool("config", "set", "databases.1.ordering=local")
+    site.apply("django-cacheops-insideout")
+    site.play(installed(FRAMEWORKS), "cacheops_regions.py", "insideout", "", "1")
+    site.assert_recognised("django-cacheops-insideout")
 
 
 def test_one_scheduler_sends_periodic_tasks(site):
     beat = [python_with("redbeat"), "-m", "celery", "-A", "redbeat_app", "beat", "-S", "redbeat.RedBeatScheduler"]
     beat += ["--max-interval=2", "--loglevel=debug"]
-    site.apply("celery", "celery-redbeat")
+    site.apply("celery")
     log, first = site.folder / "beat.log", site.clients[0]
     with ExitStack() as stack:
         stack.enter_context(running(beat, site.urls[0]))
@@ -184,7 +184,6 @@ def test_one_scheduler_sends_periodic_tasks(site):
             goal = first.llen("celery") + ticks
             eventually(lambda goal=goal: first.llen("celery") >= goal, seconds=HANG_SECONDS)
         assert [each.llen("celery") for each in site.clients[1:]] == [0, 0]
-    site.assert_recognised("celery", "celery-redbeat")
 
 
 def test_django(site):
@@ -196,14 +195,16 @@ def test_django(site):
 @pytest.mark.parametrize("library", ["express-session", "socket.io"])
 def test_node_servers(site, library):
     (site.folder / "node_modules").symlink_to(installed("node/node_modules"))
-    site.apply(library)
+    if library == "express-session":
+        site.apply(library)
     site.play(program("node", "nodejs"), shutil.copy(PROGRAMS / "web_regions.mjs", site.folder), library)
 
 
-@pytest.mark.parametrize("name", ["limits", "limits-strict"])
-def test_a_rate_limit_is_not_multiplied(site, name):
-    site.apply(name)
-    site.play(installed("limits/bin/python"), "rate_limits_regions.py", *name.split("-"))
+@pytest.mark.parametrize("mode", ["strict", "approximate"])
+def test_a_rate_limit_is_not_multiplied(site, mode):
+    if mode == "approximate":
+        site.apply("limits")
+    site.play(installed("limits/bin/python"), "rate_limits_regions.py", mode)
     site.assert_recognised("limits")
 
 

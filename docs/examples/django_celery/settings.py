@@ -22,7 +22,7 @@ CACHES = {
 CELERY_BROKER_URL = REDIS_URL
 # Reconnect, rather than exit, after an error reply such as WRITETIMEOUT.
 CELERY_BROKER_CHANNEL_ERROR_RETRY = True
-# The workers of two regions could both pop the same item of a shared queue.
+# Workers take jobs without a round trip to another region, also in a partition.
 CELERY_TASK_DEFAULT_QUEUE = f"jobs-{REGION}"
 
 LOGGING = {"version": 1, "disable_existing_loggers": False, "loggers": {"django.server": {"level": "WARNING"}}}

@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from everwrite.errors import AuthenticationError, ConfigError, ServerError
-from everwrite.server.common.settings.presets.catalog import select
+from everwrite.errors import AuthenticationError, ServerError
 from everwrite.server.common.settings.presets.suggestions import Sample, suggest
 from everwrite.server.tools.assessment import findings
 from everwrite.server.tools.assessment.census import Census
-from everwrite.server.tools.assessment.findings import Finding, Prefix
+from everwrite.server.tools.assessment.findings import Finding, Prefix, Trade
 from everwrite.server.tools.assessment.sizing import REPLICAS, Machines, Sizes, batch_changes, size_cluster
 from everwrite.server.tools.assessment.trial import Volumes, refused_code, try_import
 from everwrite.server.tools.assessment.usage import Load, Usage, observe
@@ -53,6 +52,7 @@ class Assessment:
     findings: list[Finding]
     presets: dict[str, int]
     prefixes: list[Prefix]
+    trades: list[Trade]
     load: Load | None
     sizes: Sizes
     machines: Machines
@@ -90,7 +90,7 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
     found += (Finding("data", "missing", "function library", reason) for reason in refused_code(libraries))
     found += findings.of_indexes(indexes)
     found += (Finding("data", "missing", "search index", reason) for reason in unreadable)
-    found += (Finding("data", "race", "preset", reason) for reason in suggestion.uncovered)
+    found += (Finding("data", "ordered", "preset", reason) for reason in suggestion.uncovered)
     if _SENTINEL_CHANNEL in sample.names:
         found.append(
             Finding("setting", "differs", "Sentinel", "Nodes answer as Sentinels: set `sentinel_master_name`.")
@@ -102,15 +102,15 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
     ):
         text = "The regions are sharded, so the keys of one transaction or script need a common {hash tag}."
         found.append(Finding("command", "differs", "MULTI, EVAL", text))
-    if presets := _accepted(suggestion.arguments, found):
-        settings["presets"] = presets
+    prefixes = [each for each in findings.other_prefixes(sample, suggestion) if each.prefix != "__sentinel__:"]
     return Assessment(
         round(sum(census.types.values())),
         {name: round(count) for name, count in sorted(census.types.items())},
         {number: round(count) for number, count in sorted(census.databases.items())},
         found,
         suggestion.presets,
-        [each for each in findings.prefixes_to_decide(sample, suggestion) if each.prefix != "__sentinel__:"],
+        prefixes,
+        [*findings.trades(suggestion, prefixes)],
         load,
         sizes,
         machines,
@@ -194,16 +194,3 @@ def _complete(measured: Volumes, census: Census, usage: Usage, options: Options,
             "probably missed large keys and the sizes are too low: raise --sample, or assess an RDB file"
         )
     return measured
-
-
-def _accepted(arguments: list[str], found: list[Finding]) -> list[str]:
-    """The presets that a node accepts. A prefix comes from a key, so it may be anything."""
-    accepted = []
-    for argument in arguments:
-        try:
-            select([argument])
-        except ConfigError as error:
-            found.append(Finding("data", "race", "preset", f"{argument} was left out: {error}"))
-        else:
-            accepted.append(argument)
-    return accepted

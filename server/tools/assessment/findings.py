@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
+from everwrite.errors import ConfigError
 from everwrite.server.commands.auth.rules import RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import BY_NAME
-from everwrite.server.commands.handlers.merges import Outcome
-from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, prefix_of
+from everwrite.server.commands.handlers.merges import BELOW_ROOT, Order
+from everwrite.server.common.settings.presets.catalog import select
+from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, is_typable, prefix_of
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
 from everwrite.server.services.backup.index_copies import Described, IndexName, IndexRefused, definition_of
 from everwrite.server.tools.assessment.census import Census
 from everwrite.server.tools.assessment.usage import Usage
 from everwrite.util.quantities import plural
 
-__all__ = ["Finding", "Prefix", "of_commands", "of_indexes", "of_keys", "of_settings", "of_users", "prefixes_to_decide"]
+__all__ = [
+    "Finding", "Prefix", "Trade", "of_commands", "of_indexes", "of_keys", "of_settings", "of_users", "other_prefixes",
+    "trades",
+]  # fmt: skip
 
 CLIENTS_MAX: Final = 10_000
 # Redis's replicas and Sentinels send these, and Everwrite replaces both.
@@ -38,27 +44,45 @@ _PUBSUB_LIMITS: Final = (
     ("pubsub_soft_buffer_bytes", 8 << 20, 1 << 40),
     ("pubsub_soft_buffer_seconds", 60, 10**9),
 )
-_QUEUE: Final = "If it is a queue, two regions can take the same item: give it a regional scope or a home."
-_QUESTIONS: Final = {
-    "list": _QUEUE,
-    "stream": _QUEUE,
-    "zset": "If it schedules jobs, two regions can take the same one: give it a regional scope or a home.",
+_CONDITIONS: Final = {
+    Order.HOME: "One round trip each",
+    Order.CLAIM: "One round trip each, outside a transaction",
+    Order.SCRIPT: "One round trip each, if the script writes",
+    Order.ENCLOSED: "One round trip each, if it watches or reads a key that it writes, or has an ordered command",
 }
-_NAME_QUESTIONS: Final = {
-    "lock|mutex|lease|leader|semaphore": "If it is a lock, two regions can hold it at once: give it a home.",
-    "seq|next|ids?|counter": "If it issues numbers, two regions can get the same one: give it a home.",
+_LOCKS: Final = "lock|mutex|lease|leader|semaphore"
+# By type: the round trips, the setting that avoids them, and what that gives up.
+_OWN_QUEUES: Final = ("scope=regional", "Each region has its own keys, which wait for a takeover if it is lost.")
+_COSTS: Final = {
+    "list": ("one for each pop or move; none for a push", *_OWN_QUEUES),
+    "stream": ("one for each XADD, and each read of a group", *_OWN_QUEUES),
+    "zset": ("one for each pop, ZREM or conditional ZADD", "ordering=local", "Two regions can take the same member."),
+}
+_LOCK_COST: Final = ("one to take a lock", "ordering=local", "Two regions can hold the same lock.")
+_ADVICE: Final = {
+    "seq|next|ids?|counter": "If INCR issues numbers, two regions can get the same one: give it a home.",
     "sess|session|login|token|auth": "If a delete must win over a concurrent write, set the policy delete-wins.",
-    "stock|inventory|balance|credit|quota": "If it must not fall below a bound, give it a home.",
+    "stock|inventory|balance|credit|quota": "If plain decrements must not pass a bound, give it a home.",
 }
 
 
 class Finding(NamedTuple):
-    """Something in use. `race`: it works, but concurrent use of one key in two regions needs a decision."""
+    """Something in use. `ordered`: it runs at the home, so clients of other regions wait for a round trip."""
 
     area: Literal["command", "data", "setting", "user"]
-    status: Literal["missing", "differs", "race"]
+    status: Literal["missing", "differs", "ordered"]
     name: str
     text: str
+
+
+class Trade(NamedTuple):
+    """The `round_trips` that a library or prefix pays outside the home, and the `command` that avoids them."""
+
+    name: str
+    prefixes: list[str]
+    round_trips: str
+    command: str
+    gives_up: str
 
 
 class Prefix(NamedTuple):
@@ -85,10 +109,14 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
                 yield Finding("command", "differs", shown, _LINK.sub(r"\1 (docs/reference/\2)", row.differs))
             if not (merge := row.merge):
                 continue
-            if merge.outcome is Outcome.RACE or row.name in ("incr", "incrby", "hincrby"):
-                yield Finding("command", "race", shown, merge.text)
-            elif options := " ".join(names for names, rule in merge.options if rule.outcome is Outcome.RACE):
-                yield Finding("command", "race", shown, f"Only with {options.replace(' ', ', ')}.")
+            options = ", ".join(merge.other_class).replace(BELOW_ROOT, "a path below the root")
+            if merge.order is not Order.LOCAL:
+                text = _CONDITIONS[merge.order] + f", except with {options}" * bool(options)
+                yield Finding("command", "ordered", shown, f"{text} ({counted}).")
+            elif options:
+                yield Finding("command", "ordered", shown, f"One round trip only with {options} ({counted} in all).")
+            elif row.name in ("incr", "incrby", "hincrby"):
+                yield Finding("command", "differs", shown, merge.text)
     for module in usage.modules:
         if module not in _BUILT_IN_MODULES:
             yield Finding(
@@ -118,8 +146,6 @@ def of_keys(census: Census) -> Iterator[Finding]:
     values = (piece.entry.value for each in census.strata.values() for piece in each.pieces if piece.entry)
     if any(isinstance(value, bytes) and value.startswith(b"HYLL") for value in values):
         yield Finding("data", "differs", "HyperLogLog", "It is a type of its own: TYPE answers hyperloglog.")
-    if "stream" in census.types:
-        yield Finding("data", "differs", "stream", "Entries of another region can arrive behind a reader's position.")
 
 
 def of_settings(usage: Usage, *, uses_tls: bool) -> tuple[list[Finding], dict[str, Any]]:
@@ -193,7 +219,7 @@ def _unknown_rules(rules: list[bytes]) -> Iterator[bytes]:
             yield rule
 
 
-def prefixes_to_decide(sample: Sample, found: Suggestion) -> list[Prefix]:
+def other_prefixes(sample: Sample, found: Suggestion) -> list[Prefix]:
     """The prefixes that no preset knows: first those with advice, and then by their number of names."""
     types: dict[str, Counter[str]] = {prefix: Counter() for prefix in found.unknown}
     for fact in sample.facts:
@@ -201,16 +227,40 @@ def prefixes_to_decide(sample: Sample, found: Suggestion) -> list[Prefix]:
         if " " not in kind and (prefix := prefix_of(name)) in types:
             types[prefix][kind] += 1
     prefixes = [
-        Prefix(prefix, count, sorted(types[prefix]), _advice(prefix, types[prefix], found.captured))
+        Prefix(prefix, count, sorted(types[prefix]), _advice(prefix, found.captured))
         for prefix, count in found.unknown.items()
     ]
     return sorted(prefixes, key=lambda each: not each.advice)
 
 
-def _advice(prefix: str, types: Counter[str], captured: Mapping[str, int]) -> str:
+def _advice(prefix: str, captured: Mapping[str, int]) -> str:
     if prefix in captured:
         return "A preset would apply to these keys too: rename them if that is wrong."
-    for words, question in _NAME_QUESTIONS.items():
-        if re.search(rf"(?i)(?<![a-z])({words})s?(?![a-z])", prefix):
-            return question
-    return next((question for kind, question in _QUESTIONS.items() if kind in types), "")
+    return next((advice for words, advice in _ADVICE.items() if _has_word(prefix, words)), "")
+
+
+def _has_word(prefix: str, words: str) -> bool:
+    return re.search(rf"(?i)(?<![a-z])({words})s?(?![a-z])", prefix) is not None
+
+
+def trades(found: Suggestion, prefixes: list[Prefix]) -> Iterator[Trade]:
+    """What the recognised libraries pay, and what other prefixes may pay, judging by their names and types."""
+    arguments = [each for each in found.arguments if _is_accepted(each)]
+    for name, preset in select(arguments).items():
+        command = shlex.join(["everwrite", "preset", "apply", *(a for a in arguments if a.partition("=")[0] == name)])
+        yield Trade(name, [*dict.fromkeys(preset.prefixes)], preset.round_trips, command, preset.gives_up)
+    for prefix, _, types, _ in prefixes:
+        costs = [_LOCK_COST] if _has_word(prefix, _LOCKS) else [_COSTS[kind] for kind in types if kind in _COSTS]
+        for round_trips, setting, gives_up in costs[:1]:
+            command = shlex.join(["everwrite", "config", "set", f"buckets.{prefix}.{setting}"])
+            can_be_named = prefix and is_typable(prefix) and "=" not in prefix
+            yield Trade(prefix, [prefix], round_trips, command if can_be_named else "", gives_up)
+
+
+def _is_accepted(argument: str) -> bool:
+    """A preset's prefix comes from a key, so it may be anything."""
+    try:
+        select([argument])
+    except ConfigError:
+        return False
+    return True

@@ -1,4 +1,4 @@
-"""`everwrite preset`: set up a cluster for the libraries that an application uses."""
+"""`everwrite preset`: tune a cluster for the libraries that an application uses."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PREFIXES_SHOWN: Final = 30
 
 @click.group()
 def preset() -> None:
-    """Apply the settings that a library needs in several regions."""
+    """Trade a library's round trips to the home for local latency."""
 
 
 @preset.command("list")
@@ -145,7 +145,7 @@ def suggest(source: str, sample: int, own: tuple[str, ...], output: str, **files
     if output == "json":
         click.echo(json.dumps({**found._asdict(), "warnings": report.warnings}, indent=2))
         return
-    _list("presets that fit, by keys and channels", found.presets)
+    _list("optional presets that fit, by keys and channels", found.presets)
     _list("unknown prefixes", found.unknown)
     _list("WARNING: the presets would also apply to these; rename them if that is wrong", found.captured)
     for reason in found.uncovered:
@@ -174,6 +174,9 @@ def _explain(presets: Mapping[str, Preset]) -> None:
             echo_line(f"  {' '.join(rule.prefixes) or 'PREFIX'} -> {', '.join(effects)}")
             if rule.why:
                 echo_line(f"    {rule.why}")
+        for label, text in (("round trips without it", each.round_trips), ("gives up", each.gives_up)):
+            if text:
+                echo_line(f"  {label}: {text}")
         for note in each.notes:
             echo_line(f"  note: {note}")
 

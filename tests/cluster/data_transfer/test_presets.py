@@ -21,10 +21,10 @@ def test_suggest_apply_and_import(tmp_path):
     with running_node(tmp_path) as old, old.client() as source, running_lab(tmp_path, regions=2) as lab:
         source.sadd("_kombu.binding.tasks", "key\x06\x16\x06\x16emails")
         source.rpush("emails", "task")
-        source.mset({LOGIN: "ada", "redbeat::lock": 1, "cart\x1b[2J:1": "pears"})
+        source.mset({LOGIN: "ada", "cart\x1b[2J:1": "pears"})
         url, (here, there) = f"redis://{HOST}:{old.redis_port}", lab.clients()
         suggested = tool("preset", "suggest", url).stdout
-        names = ["celery", "celery=emails", "celery-redbeat", "django-sessions"]
+        names = ["celery", "celery=emails", "django-sessions"]
         assert suggested.endswith(f"[2J:\nrun: everwrite preset apply {' '.join(names)}\n")
         assert "\x1b" not in suggested
         tool("export", "dump.rdb", "--from", url)
@@ -46,19 +46,19 @@ def test_suggest_apply_and_import(tmp_path):
 
 
 def test_a_node_applies_its_configured_presets(tmp_path):
-    with running_node(tmp_path, "--presets=rq,limits-strict") as node:
+    with running_node(tmp_path, "--presets=rq,limits,limits-strict") as node:
 
         def get(path):
             return json.loads(http_get(node.http_port, path)[1])
 
-        eventually(lambda: [(each["prefix"], each["region"]) for each in get("/v1/homes")] == [("LIMITS:", "local")])
-        assert get("/v1/config")["settings"]["buckets"] == {"rq:": {"scope": "regional", "keeper": "local"}}
+        buckets = {"rq:": {"scope": "regional", "keeper": "local"}, "LIMITS:": {"ordering": "local"}}
+        eventually(lambda: get("/v1/config")["settings"].get("buckets") == buckets)
         eventually(lambda: not any(each["preset_problem"] for each in get("/v1/cluster")["nodes"]))
 
 
 @pytest.mark.soak
 def test_a_cluster_applies_its_configured_presets_once(tmp_path):
-    lab = Lab(tmp_path, regions=2, nodes=3, options=["--set=presets=rq,limits-strict,django-sessions"])
+    lab = Lab(tmp_path, regions=2, nodes=3, options=["--set=presets=rq,django-sessions"])
     ports = [lab.port(region, "http", node) for region in lab.regions for node in range(3)]
 
     def everywhere(path):
@@ -76,7 +76,6 @@ def test_a_cluster_applies_its_configured_presets_once(tmp_path):
         eventually(is_applied, seconds=90)
         eventually(lambda: len({each["version"] for each in everywhere("/v1/config")}) == 1)
         assert policies() == {"delete-wins"}
-        assert len({(home["prefix"], home["region"]) for (home,) in everywhere("/v1/homes")}) == 1
         here, there = lab.client("us-east", 1), lab.client("eu-west", 2)
         here.rpush("rq:queue", "job")
         here.set("pushed", 1)

@@ -1,1 +1,1 @@
-"""Presets: the settings that make a library correct in several regions, one TOML file each."""
+"""Presets: the settings that trade a library's round trips for local latency, one TOML file each."""

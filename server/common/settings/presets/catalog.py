@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -14,6 +14,9 @@ from everwrite.errors import ConfigError
 from everwrite.server.common.settings.global_settings import Settings, Value, taken
 
 __all__ = ["Preset", "PresetPlan", "Rule", "catalog", "find", "plan", "select"]
+
+# Presets of release 0.6. A node whose configuration names one must still start.
+_RETIRED: Final = ("celery-redbeat", "django-cacheops", "limits-strict", "socket.io")
 
 
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -30,10 +33,13 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `signatures` are regular expressions for whole keys and channels that identify the library, and `contents` for the
     facts of a `Sample`; a group `prefix` captures a user's own prefix. `other_keys` match the rest of its keys.
+    `round_trips` are those that the library pays outside the home without the preset, and `gives_up` is its price.
     """
 
     library: str
     rules: tuple[Rule, ...]
+    round_trips: str = ""
+    gives_up: str = ""
     additive: bool = False
     notes: tuple[str, ...] = ()
     signatures: tuple[str, ...] = ()
@@ -67,17 +73,28 @@ def find(name: str, read: Callable[[str], Preset] | None = None) -> tuple[str, P
         if read is None:
             raise ConfigError(f"{name[:100]!r} is a file: apply it with `everwrite preset apply`")
         return name, read(name)
-    if (name := name.strip().lower().replace("_", "-")) not in catalog():
+    if (name := _spelling(name)) in _RETIRED:
+        raise ConfigError(f"the preset {name} was removed: the library is right in every region without it")
+    if name not in catalog():
         known = ", ".join(catalog())
         raise ConfigError(f"there is no preset {name[:100]!r}: there are {known}; a file's name ends with .toml")
     return name, catalog()[name]
 
 
+def _spelling(name: str) -> str:
+    return name.strip().lower().replace("_", "-")
+
+
 def select(arguments: Iterable[str], read: Callable[[str], Preset] | None = None) -> dict[str, Preset]:
-    """The presets for arguments such as `celery`, `celery=emails` and `shop.toml`. Raises as `find` does."""
+    """The presets for arguments such as `celery`, `celery=emails` and `shop.toml`. Raises as `find` does.
+
+    Without `read`, the arguments are of a node's configuration, in which retired presets have no effect.
+    """
     known, selected = dict[str, Preset](), dict[str, list[str]]()
     for argument in arguments:
         name, sign, prefix = argument.partition("=")
+        if read is None and _spelling(name) in _RETIRED:
+            continue
         name, preset = find(name, read)
         known[name] = preset
         if sign and (not prefix or "," in prefix):

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from everwrite.server.common.settings.presets.catalog import Preset, catalog
 
-__all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "prefix_of", "suggest"]
+__all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "is_typable", "prefix_of", "suggest"]
 
 # Longer names may be cut to this.
 NAME_BYTES_MAX: Final = 256
@@ -55,7 +55,7 @@ def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Sugges
             continue
         prefixes = {match.groupdict().get("prefix") or "" for match in matches}
         custom = sorted(each for each in prefixes if each and not each.startswith(preset.prefixes))
-        own = [each for each in custom if _is_typable(each)]
+        own = [each for each in custom if is_typable(each)]
         uncovered += (f"{name} cannot name the prefix {each}" for each in custom if each not in own)
         if not preset.rules[0].prefixes:
             uncovered += [" ".join([f"{name} needs a prefix.", *preset.notes[:1]])] * ("" in prefixes)
@@ -78,7 +78,8 @@ def _matches(patterns: Iterable[str], texts: list[str]) -> list[re.Match[str]]:
     return [match for each in patterns for match in map(re.compile(each, re.DOTALL).fullmatch, texts) if match]
 
 
-def _is_typable(prefix: str) -> bool:
+def is_typable(prefix: str) -> bool:
+    """Whether a prefix of a decoded name can be given on the command line."""
     return prefix.isprintable() and not {*prefix} & {",", "\\"}
 
 

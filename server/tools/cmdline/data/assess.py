@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shlex
+import textwrap
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -17,7 +18,6 @@ from everwrite.errors import ConfigError
 from everwrite.server.common.util.addresses import NAME_PATTERN
 from everwrite.server.tools.cmdline.data.transfer import reporting, source_of, source_options
 from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, output_option
-from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.server.tools.assessment.assessing import Assessment
@@ -30,7 +30,7 @@ _NAME_LETTERS_MAX: Final = 40
 _HEADINGS: Final = {
     "missing": "Missing in Everwrite",
     "differs": "Different in Everwrite",
-    "race": "Can race if two regions use the same key, unless a preset or a home covers it",
+    "ordered": "Ordered commands: they run at the home, so other regions wait for it",
 }
 
 
@@ -100,8 +100,8 @@ def assess(
     """Check a Redis application's fit, and size its cluster.
 
     SOURCE is as for `everwrite import`: a server, which is only read, or a file. No cluster is needed. The report names
-    what is missing or different, the presets that fit, the machines, and what could not be seen. The cluster file is
-    for `everwrite cluster init`.
+    what is missing or different, what pays round trips between regions, the machines, and what could not be seen. The
+    cluster file is for `everwrite cluster init`.
     """
     from everwrite.server.tools.assessment import assessing
     from everwrite.server.tools.assessment.draft import draft_cluster_file
@@ -147,6 +147,7 @@ def _as_json(found: Assessment) -> dict[str, Any]:
     return asdict(found) | {
         "findings": [each._asdict() for each in found.findings],
         "prefixes": [each._asdict() for each in found.prefixes],
+        "trades": [each._asdict() for each in found.trades],
         "sizes": found.sizes._asdict(),
         "machines": found.machines._asdict(),
     }
@@ -161,20 +162,30 @@ def _report(found: Assessment, regions: int, witness: str | None) -> Iterator[st
             ("user " * (each.area == "user") + each.name, each.text) for each in found.findings if each.status == status
         ]
         yield from _section(heading, rows, "nothing that was seen" * (status == "missing"))
-    presets = [(name, plural(count, "sampled name")) for name, count in found.presets.items()]
-    yield from _section("Presets that fit", presets, "none")
+    yield from _section("Round trips outside the home, and how to trade them away", list(_trades(found)))
     prefixes = [
         (each.prefix or "(none)", f"{each.names:,} {'/'.join(each.types) or 'sampled'}. {each.advice}".strip())
         for each in found.prefixes[:PREFIXES_SHOWN]
     ]
     if more := len(found.prefixes[PREFIXES_SHOWN:]):
         prefixes.append((f"and {more:,} more", "see --output json"))
-    yield from _section("Prefixes to decide: by default all regions write them, and the writes merge", prefixes)
+    yield from _section("Prefixes of no known library", prefixes)
     carried = [(name, json.dumps(value, ensure_ascii=False)) for name, value in found.settings.items()]
     yield from _section("Settings in the cluster file", carried)
     yield from _section("Sizes", list(_sizes(found, regions, witness)))
     yield from _section("Not seen", [(text, "") for text in found.not_seen])
     yield ""
+
+
+def _trades(found: Assessment) -> Iterator[tuple[str, str]]:
+    for each in found.trades[:PREFIXES_SHOWN]:
+        yield each.name or "(none)", each.round_trips
+        if each.prefixes != [each.name]:
+            yield "", textwrap.shorten(f"prefixes: {' '.join(each.prefixes)}", 80, placeholder=" ...")
+        if each.command:
+            yield from (("", f"optional: {each.command}"), ("", f"gives up: {each.gives_up}"))
+    if more := len(found.trades[PREFIXES_SHOWN:]):
+        yield f"and {more:,} more", "see --output json"
 
 
 def _sizes(found: Assessment, regions: int, witness: str | None) -> Iterator[tuple[str, str]]:
@@ -198,7 +209,7 @@ def _sizes(found: Assessment, regions: int, witness: str | None) -> Iterator[tup
     if witness is not None:
         yield "witness", f"one process in {witness}, with a fraction of a core, 256 MiB of memory, 1 GiB of disk"
     elif regions == 2:
-        yield "regions", "with only two, homes cannot fail over automatically: add --witness NAME for a third site"
+        yield "regions", "with only two, ordered commands stop while their home is lost: add --witness NAME"
 
 
 def _section(heading: str, rows: list[tuple[str, str]], otherwise: str = "") -> Iterator[str]:

@@ -14,7 +14,7 @@ from tests.support import ROOT
 def test_all_presets_are_valid_together_and_a_second_run_changes_nothing():
     changes, homes, kept = plan(catalog().values(), {}, [], "eu")
     check(changes, {}, resolvers=[])
-    assert (homes, kept) == (["LIMITS:", "redbeat:"], {})
+    assert (homes, kept) == ([], {})
     assert plan(catalog().values(), changes, homes, "us") == ({}, [], {})
 
 
@@ -50,10 +50,10 @@ def test_a_cluster_file_with_a_bad_preset_is_refused(name, cause):
 
 def test_own_queues_and_prefixes_are_found():
     keys = b"_kombu.binding.tasks emails emails:3 emails_sent:1 "
-    keys += b"{q}:mail:stalled-check {q}:mail:7 shop:1:django.contrib.sessions.cacheabc cart:1 cart:2 socket.io#/#"
+    keys += b"{q}:mail:stalled-check {q}:mail:7 shop:1:django.contrib.sessions.cacheabc cart:1 cart:2"
     found = suggest(Sample(keys.split(), [b"_kombu.binding.tasks\0queue emails"]))
     assert found.arguments == [
-        "bullmq={q}:", "celery", "celery=emails", "django-sessions=shop:1:django.contrib.sessions", "socket.io",
+        "bullmq={q}:", "celery", "celery=emails", "django-sessions=shop:1:django.contrib.sessions",
     ]  # fmt: skip
     assert (found.unknown, found.captured) == ({"cart:": 2, "emails_sent:": 1}, {"emails_sent:": 1})
 
@@ -65,10 +65,19 @@ def test_common_words_alone_do_not_suggest_sidekiq():
 
 
 def test_a_library_whose_prefix_cannot_be_named_is_reported():
-    found = suggest(Sample([b"conj:shop:id=1", b"a,b"], [b"conj:shop:id=1\0set", b"a,b\0stream __data__ group"]))
-    assert (found.arguments, found.presets, found.unknown) == ([], {"django-cacheops": 1, "faststream": 1}, {})
-    assert "databases.N.home" in found.uncovered[0]
-    assert found.uncovered[1:] == ["faststream cannot name the prefix a,b"]
+    found = suggest(Sample([b"a,b"], [b"a,b\0stream __data__ group"]))
+    assert (found.arguments, found.presets, found.unknown) == ([], {"faststream": 1}, {})
+    assert found.uncovered == ["faststream cannot name the prefix a,b"]
+
+
+def test_every_preset_states_its_trade():
+    assert [name for name, preset in catalog().items() if not (preset.round_trips and preset.gives_up)] == []
+
+
+def test_a_retired_preset_is_ignored_in_a_configuration_and_refused_as_an_argument():
+    assert select(["Limits_Strict", "django-cacheops=ops:", "rq"]).keys() == {"rq"}
+    with pytest.raises(ConfigError, match="limits-strict was removed"):
+        select(["limits-strict"], read_preset)
 
 
 @pytest.fixture

@@ -96,7 +96,10 @@ def test_the_cluster_file_is_accepted_and_names_stay_text(run, tmp_path):
     assert r"1 key would be left out, such as key 'far\x07' (database 16)" in output
     assert r"to\x1b[2J\n\xff:" in output
     assert ("name=bad" in output, "name=good" in output) == (True, False)
-    assert "If it is a lock" in output
+    assert "optional: everwrite config set buckets.lock:.ordering=local" in output
+    assert "gives up: Two regions can hold the same lock." in output
+    assert "optional: everwrite preset apply celery 'celery=em\"ails\U0001f4e7'" in output
+    assert "scope=regional" not in output, "the list's prefix cannot be typed"
     assert "a file has none" in output
     assert "add --witness NAME" in output
     again = "assess", tmp_path / "dump.rdb", "--regions=eu,us", "--name=shop", "--force"
@@ -105,7 +108,7 @@ def test_the_cluster_file_is_accepted_and_names_stay_text(run, tmp_path):
     assert run("cluster", "init", "cluster.toml").exit_code == 0
     node = tomllib.loads((tmp_path / "shop/nodes/us-2/us-2.toml").read_text())
     assert node["witness"] == "tie@tie-0.db.example:7381"
-    assert node["presets"] == ["celery", 'celery=em"ails\U0001f4e7']
+    assert "presets" not in node, "a preset gives something up, so the operator chooses it"
 
 
 def test_bad_input_leaves_the_cluster_file_alone(run, tmp_path):
@@ -171,8 +174,8 @@ def test_commands_settings_and_users_are_compared():
     )
     assert statuses(findings.of_commands(usage)) == {
         *(("missing", name) for name in ("CF.ADD", "MIGRATE", "module timeseries")),
-        *(("race", name) for name in ("LPOP", "INCR", "SET")),
-        ("differs", "BGSAVE"),
+        *(("ordered", name) for name in ("LPOP", "SET")),
+        *(("differs", name) for name in ("BGSAVE", "INCR")),
     }
     found, settings = findings.of_settings(usage, uses_tls=True)
     assert (statuses(found), settings) == (
