@@ -8,7 +8,7 @@ from tests.apps.running import HANG_SECONDS, programs_of, python_with, run, runn
 from tests.apps.test_failover import JOBS_PER_PHASE, LOGGED_ERROR
 from tests.cluster.consistency.test_regional_databases import make_regional, stored_keys
 from tests.cluster.consistency.test_takeover import done, isolate, start
-from tests.cluster.processes import HOST, REGIONS, client, everwrite, running_lab
+from tests.cluster.processes import HOST, REGIONS, client, running_lab
 from tests.support import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
