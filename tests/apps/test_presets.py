@@ -80,7 +80,7 @@ def site(tmp_path):
     with running_lab(tmp_path) as lab:
         site = Site(lab, tmp_path)
         # The scenarios isolate the last region, which must not be the home.
-        site.tool("home", "move", "--ordered", REGIONS[0])
+        site.tool("home", "move", "--ordered", "all", REGIONS[0])
         yield site
 
 
