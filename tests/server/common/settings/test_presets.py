@@ -32,7 +32,8 @@ def test_a_custom_prefix_replaces_the_default_but_a_celery_queue_does_not():
 def test_existing_settings_stay():
     settings = {"buckets.se.policy": "siblings", "buckets.r.scope": "regional"}
     found = plan(select(["Express_Session", "rq", "rq=jobs:urgent", "rq=jobs:"]).values(), settings, [])
-    assert found == ({"buckets.jobs:.scope": "regional"}, [], {"buckets.se.policy": "siblings"})
+    changes = {"buckets.jobs:.scope": "regional", "buckets.sess:.ordering": "local"}
+    assert found == (changes, [], {"buckets.se.policy": "siblings"})
 
 
 @pytest.mark.parametrize(
