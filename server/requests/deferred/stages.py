@@ -115,7 +115,7 @@ class Stages:
         return here
 
     async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
-        words, writes, origin = command.words, is_write(command.words), command.origin
+        writes, origin = is_write(command.words), command.origin
         if self.home_of(command) is not None:
             return await self.home_calls.send(self.bounded(command, deadline), deadline)
         try:

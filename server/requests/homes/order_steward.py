@@ -175,10 +175,9 @@ class OrderSteward:
         """Give one home to databases that a command has used together, and to the buckets in them."""
         rows, regions = self._table.order_rows, self._homes.reachable()
         used = {rows.row_of(database_prefix(number)) for number in numbers}
-        united = [
-            each for each in self._table.order_moves()
-            if each.prefix in used or (client_key(own := keys_prefix(each.prefix)) and database_of(own) in (0, *numbers))
-        ]  # fmt: skip
+        buckets = (own for prefix, _ in rows.regions if client_key(own := keys_prefix(prefix)))
+        used |= {ORDER_MARK + each for each in buckets if database_of(each) in (0, *numbers)}
+        united = [each for each in self._table.order_moves() if each.prefix in used]
         homes = [each.region or "" for each in united]
         if len({*homes}) > 1 and regions.keys() >= {*homes} and all(each.cut is not None for each in united):
             region = max(homes, key=lambda name: sum(self._may_serve(name, each.prefix) for each in united))

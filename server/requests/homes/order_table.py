@@ -57,7 +57,7 @@ class OrderRows(NamedTuple):
         return not any(key in excluded(rules, region) for rules in self.rules)
 
     def classes(self) -> Iterator[tuple[bytes, int]]:
-        """Stored prefixes whose keys are treated alike, the shorter first. Each has OWNED, 0, or HERE if it has a row."""
+        """Stored prefixes whose keys are treated alike, each with OWNED, with 0, or with HERE if it needs a row."""
         owned, rules = dict(self.owned), [rule for each in self.rules for rule in each]
         stored = [*owned, *(keys_prefix(prefix) for prefix, _ in self.regions)]
         names = {b"", *map(client_key, stored), *dict(self.ordering.buckets), *(rule.prefix for rule in rules)}

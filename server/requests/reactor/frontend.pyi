@@ -24,8 +24,8 @@ from everwrite.server.requests.reactor.shedding import Shedding
 from everwrite.server.requests.routing.batch_exchange import BatchExchange
 from everwrite.server.requests.routing.caching import Caching
 from everwrite.server.requests.routing.key_spread import KeySpread
-from everwrite.server.requests.routing.quorums import Quorums
 from everwrite.server.requests.routing.levels import Levels
+from everwrite.server.requests.routing.quorums import Quorums
 
 TICK_WROTE: int
 TICK_MORE: int

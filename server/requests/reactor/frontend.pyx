@@ -15,7 +15,6 @@ from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.order_classes cimport OrderClasses
 from everwrite.server.commands.resp.cursors cimport cursors_find
 from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.scripting.interpreter cimport Interpreter
@@ -51,6 +50,7 @@ from everwrite.server.requests.routing.followers cimport Followers
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.order_classes cimport OrderClasses
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, Quorums, count_bits
 from everwrite.server.requests.routing.routes cimport TARGET_GONE, TARGET_HERE, TARGET_NO_QUORUM, Routes

@@ -5,12 +5,12 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.key_map cimport KeyMap, KeyTable
-from everwrite.server.commands.handlers.order_classes cimport OrderClasses
 from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, FAMILY_WRITE, Command, arity_fits
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.connections.connection cimport Connection, capped_wait, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.order_classes cimport OrderClasses
 from everwrite.server.requests.routing.order_use cimport OrderUse
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE
 from everwrite.util.coding cimport Slice

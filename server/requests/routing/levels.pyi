@@ -2,7 +2,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import SupportsInt, final
 
 from everwrite.crdt.key_map import KeyMap
-from everwrite.server.commands.handlers.order_classes import OrderClasses
+from everwrite.server.requests.routing.order_classes import OrderClasses
 from everwrite.server.requests.routing.order_use import OrderUse
 
 @final

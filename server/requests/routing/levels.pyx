@@ -11,13 +11,13 @@ from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, REGION_TAG_MASK, da
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.server.commands.handlers.order_classes cimport OrderClasses
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, command_of, keys_begin, keys_next,
 )
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
+from everwrite.server.requests.routing.order_classes cimport OrderClasses
 from everwrite.server.requests.routing.order_use cimport OrderUse
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.util.arguments cimport bytes_slice, bytes_slices

@@ -12,9 +12,9 @@ from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, Release
 from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.control.witness.messages import WitnessView
-from everwrite.server.requests.homes.order_use import RoundTrips
 from everwrite.server.replication.protocol.peer import Refusal
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
+from everwrite.server.requests.homes.order_use import RoundTrips
 from everwrite.server.services.inspection.findings import NO_WITNESS_SETTING
 
 __all__ = ["Backlog", "Link", "Margins", "NodeReport", "RingSummary", "Vitals", "links_of", "refusal_of", "summarize"]

@@ -88,7 +88,10 @@ def move(
 @click.option("--force", is_flag=True, help="Skip unreachable nodes.")
 @dry_run_option
 def clear(prefix: str, address: str, output: str, database: bool, ordered: bool, force: bool, dry_run: bool) -> None:
-    """Let every region write the keys with PREFIX, or with --ordered let a home follow the use again."""
+    """Let every region write the keys with PREFIX.
+
+    With --ordered, let the home of ordered commands follow the use again.
+    """
     if ordered and dry_run:
         raise click.UsageError("--ordered takes no --dry-run")
     if ordered:

@@ -68,18 +68,21 @@ def test_a_script_and_a_watch_keep_their_limits(lab):
     eventually(lambda: [client.get("sum") for client in lab.clients()] == [b"3"] * 3)
 
 
-def test_http_creates_a_key_once(lab):
-    def create(region):
-        url = f"http://{HOST}:{lab.port(region, 'http')}/v1/keys/once"
+def test_http_pops_a_job_once(lab):
+    def pop(region):
+        url = f"http://{HOST}:{lab.port(region, 'http')}/v1/keys/single/list/pop"
         try:
-            with urllib.request.urlopen(urllib.request.Request(url, b"v", {"If-None-Match": "*"}, method="PUT")):
-                return "created"
+            with urllib.request.urlopen(urllib.request.Request(url, method="POST")) as response:
+                return response.read().count(b"only-job")
         except urllib.error.HTTPError as error:
             with error:
-                return error.code
+                assert error.code == 404
+                return 0
 
+    lab.clients()[0].rpush("single", "only-job")
+    eventually(lambda: all(client.llen("single") for client in lab.clients()))
     with ThreadPoolExecutor() as pool:
-        assert sorted(pool.map(create, lab.regions), key=str) == [412, 412, "created"]
+        assert sorted(pool.map(pop, lab.regions)) == [0, 0, 1]
 
 
 @pytest.mark.slow

@@ -3,8 +3,8 @@
 from typing import Final
 
 from everwrite.server.commands.handlers import merges
-from everwrite.server.commands.handlers.merges import Order
 from everwrite.server.commands.handlers.events import Event, Executed, first_pop_events
+from everwrite.server.commands.handlers.merges import Order
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_count
 from everwrite.server.commands.types.sets.rows import SAMPLED, SCANNED
 

@@ -7,8 +7,8 @@ from redis.connection import Connection
 
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.handlers.merges import Order
-from everwrite.server.commands.handlers.order_classes import OrderClasses
 from everwrite.server.commands.scripting.catalog import Catalog
+from everwrite.server.requests.routing.order_classes import OrderClasses
 from tests.support.stores import open_store
 
 ORDERED = """SET k v NX; SET k v px 5 xx; SET k v GET; SET k v IFEQ a; SETNX k v; MSETNX k v; MSETEX 1 k v XX; GETDEL k
