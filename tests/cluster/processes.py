@@ -500,6 +500,21 @@ class Lab:
         """What `everwrite lab status` says, decoded."""
         return json.loads(self.command("status", "--output=json").stdout)
 
+    @contextmanager
+    def ordering_locally(self) -> Iterator[None]:
+        """Let every region run ordered commands, so that they can conflict."""
+
+        def choose(value: str) -> None:
+            address = f"--node={HOST}:{self.port(self.regions[0], 'http')}"
+            words = "config", "set", f"replication.ordering={value}", "--yes", address
+            eventually(lambda: everwrite(*words, cwd=self.folder, check=False).returncode == 0, seconds=READY_SECONDS)
+            ports = [self.port(region, "http", node) for region in self.regions for node in range(self.nodes)]
+            eventually(lambda: all((http_get(at, "/v1/homes/ordered")[1] == b"[]") == bool(value) for at in ports))
+
+        choose("local")
+        yield
+        choose("")
+
     def cut_all(self) -> None:
         """Cut every link: each region is alone."""
         for one, other in PAIRS:

@@ -61,7 +61,7 @@ class Merge(NamedTuple):
 LAST_WRITER: Final = Merge(Outcome.ORDERED, "The last writer wins; the conflict journal keeps the loser.")
 IF_ABSENT: Final = Merge(Outcome.RACE, "It can succeed in two regions; then the last writer wins.")
 IF_MATCHING: Final = Merge(Outcome.RACE, "The comparison can succeed in two regions; then the last writer wins.")
-IF_PRESENT: Final = Merge(Outcome.RACE, "It can succeed although another region has deleted the key.")
+IF_PRESENT: Final = Merge(Outcome.ORDERED, "It can succeed although another region has deleted the key.").at(Order.HOME)
 TAKES: Final = Merge(Outcome.RACE, "Two regions can get the same old value.")
 REWRITES: Final = Merge(Outcome.RACE, "Each region computes from its own value, and the last writer wins.")
 POPS: Final = Merge(Outcome.RACE, "Two regions can pop the same element.")

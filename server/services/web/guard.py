@@ -79,7 +79,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
         ("GET", f"/v1/{path}"): STATUS
         for path in (
             "status", "health", "listeners", "share", "regions", "regions/drain", "regions/converged",
-            "homes", "buckets", "ring", "repair", "weights", "databases", "upgrade", "operations",
+            "homes", "homes/ordered", "buckets", "ring", "repair", "weights", "databases", "upgrade", "operations",
         )
     },
     **{("GET", f"/v1/{path}"): ADMIN for path in ("config", "config/history", "databases/unreplicated", "ownership")},
@@ -87,6 +87,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
         ("POST", f"/v1/{path}"): ADMIN
         for path in (
             "buckets", "config", "config/lead", "share", "homes", "repair", "ring/plan", "ring/apply", "ring/pin",
+            "homes/ordered",
             "regions/expel", "regions/drain", "regions/converged", "regions/fail", "regions/restore", "regions/plan",
             "databases/take-over", "databases/hand-back", "databases/discard", "upgrade/finalize", "plan",
             "operations/cancel",

@@ -1,4 +1,4 @@
-"""What concurrent writes to the same key in different regions come to.
+"""What concurrent writes to the same key in different regions come to, with `ordering = local`.
 
 Each test isolates the regions, writes in each, heals the links and looks at all of them.
 """
@@ -15,6 +15,12 @@ from tests.cluster.processes import REGIONS, Lab
 from tests.support import eventually
 
 Read = Callable[[redis.Redis], Any]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def ordering_locally(shared_lab):
+    with shared_lab.ordering_locally():
+        yield
 
 
 def same_everywhere(lab: Lab, read: Read, expected: Any) -> None:

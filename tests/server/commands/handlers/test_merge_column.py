@@ -5,7 +5,7 @@ import pytest
 from everwrite.bindings import contents
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.commands.handlers.command_table import SUBCOMMANDS, TABLE, row_of
-from everwrite.server.commands.handlers.merges import Outcome
+from everwrite.server.commands.handlers.merges import BELOW_ROOT, Outcome
 from tests.support.differential import Error, commands_of
 from tests.support.regions import regions
 from tests.support.stores import stream_changes
@@ -38,9 +38,10 @@ CASES = {
         script flush / function flush / function delete f|g / function restore FUNCTIONS replace
     """,
     "mset k 10 a 1 b 2": f"""
-        set k a|b / set k a|b xx / set k a|b keepttl / set k a|b exat {AT} / set k a|b GET / set k a|b IFEQ 10
+        set k a|b / set k a|b XX / set k a|b keepttl / set k a|b exat {AT} / set k a|b GET / set k a|b IFEQ 10
         set k a IFNE a / set k a|b IFDEQ DIGEST / mset k a|b j c|d / msetex 1 k a|b / setex k 1000|2000 a|b
-        psetex k 1000000 a|b / getset k a|b / getdel k / getex k exat {AT} / delifeq k 10 / delex k / delex k IFEQ 10
+        psetex k 1000000 a|b / msetex 1 k a|b XX
+        getset k a|b / getdel k / getex k exat {AT} / delifeq k 10 / delex k / delex k IFEQ 10
         append k a|b / setrange k 0|1 7 / setrange k 0|1 78 / incr k / decr k / incrby k 1|2 / decrby k 1|2
         increx k byint 1|2 / increx k UBOUND 11 / increx k byint -1 LBOUND 9
         incrbyfloat k 0.5|2 / setbit k 7|14 0|1 / setbit k 30 0|1 / bitfield k set u4 4|12 3 / bitfield k set u4 4 3|4
@@ -50,12 +51,12 @@ CASES = {
     "set k 10 ex 5000": f"{expiries('GT')} / {expiries('xx')} / persist k / getex k persist",
     "sadd k x y / sadd a p x / sadd b q y": """
         sadd k p|q / srem k x|y / spop k 2 / smove k a|b x / sinterstore k a|b / sunionstore k a|b / sdiffstore k a|b
-        copy a|b k replace / rename k a|b / renamenx a|b j / move k 1|2 / swapdb 0 1 / sort a|b alpha store k
-        restore k 1000000|2000000 DUMP replace
+        copy a|b j / copy a|b k REPLACE / rename k a|b / renamenx a|b j / move k 1|2 / swapdb 0 1 / sort a|b alpha store k
+        restore k 1000000|2000000 DUMP REPLACE / restore j 1000000|2000000 DUMP
     """,
     "hset k f 1 g 2": f"""
         hset k f a|b / hset k p|q 1 / hmset k f a|b / hsetnx k h a|b / hdel k f|g / hgetdel k fields 1 f
-        hincrby k f 1|2
+        hincrby k f 1|2 / hsetex k FXX fields 1 f a|b
         hincrbyfloat k f 0.5|2 / hsetex k exat {AT} fields 1 f a|b / hsetex k FNX fields 1 h a|b
         hgetex k exat {AT} fields 1 f / {expiries("", "h", "fields 1 f")} / {expiries("LT", "h", "fields 1 f")}
     """,
@@ -66,21 +67,22 @@ CASES = {
         lmove k j left left / rpoplpush k j / blmove k j left left 0.001 / brpoplpush k j 0.001
     """,
     "zadd k 5 x 6 y 7 z / zadd a 1 p / zadd b 2 q": """
-        zadd k 1|2 x / zadd k xx 1|2 x / zadd k GT 8|9 x / zadd k LT 1|2 x / zadd k nx 1|2 p / zadd k INCR 1|2 x
+        zadd k 1|2 x / zadd k XX 1|2 x / zadd k GT 8|9 x / zadd k LT 1|2 x / zadd k NX 1|2 p / zadd k INCR 1|2 x
         zincrby k 1|2 x / zrem k x|y / zremrangebyrank k 0 0 / zremrangebyscore k 0 5|6 / zremrangebylex k - [x|[y
         zpopmin k / zpopmax k / zmpop 1 k min / bzpopmin k 0.001 / bzpopmax k 0.001 / bzmpop 0.001 1 k min
         zrangestore k a|b 0 -1 / zunionstore k 1 a|b / zinterstore k 1 a|b / zdiffstore k 1 a|b
     """,
     "geoadd a 1 1 p / geoadd b 1 1 q": """
         geoadd k 1|2 1 x / geosearchstore k a|b fromlonlat 1 1 byradius 1 km / georadius a|b 1 1 1 km store k
-        georadiusbymember a|b p|q 1 km store k
+        georadiusbymember a|b p|q 1 km store k / geoadd k NX 1|2 1 x / geoadd a XX 2|3 1 p
     """,
     "pfadd a p / pfadd b q": "pfmerge k a|b",
     f"json.set k $ '{DOCUMENT}'": """
         json.set k $.n 3|4 / json.set k $.n|$.s 3 / json.mset k $.n 3|4 / json.merge k $.o.x 3|4 / json.del k $.n|$.s
         json.forget k $.n|$.s / json.clear k $.l|$.o / json.numincrby k $.n 1|2 / json.nummultby k $.n 3|5
         json.toggle k $.b / json.strappend k $.s '"a"|"b"' / json.arrappend k $.l 4|5 / json.arrinsert k $.l 1 4|5
-        json.arrpop k $.l / json.arrtrim k $.l 1 -1
+        json.arrpop k $.l / json.arrtrim k $.l 1 -1 / json.set k $ 3|4 / json.set k $ 3|4 XX
+        json.mset k $ 3|4 / json.merge k $ '{"n":3}|{"n":4}'
     """,
     "xadd k 1 f x / xadd k 2 f y / xadd k 3 f z / xgroup create k g 0 / xreadgroup group g c count 2 streams k >": """
         xadd k * f a|b / xtrim k maxlen 1|2 / xdel k 1|2 / xdelex k ids 1 1|2 / xackdel k g ids 1 1|2 / xsetid k 8|9
@@ -128,7 +130,7 @@ def rule_of(words):
     """The row's name, the options that select a rule of their own, and that rule."""
     row = row_of(words)
     for names, rule in row.merge.options:
-        if set(names.encode().split()) & set(words):
+        if set(names.encode().split()) & set(words) or (names == BELOW_ROOT and words[2] != b"$"):
             return row.name, names, rule
     return row.name, "", row.merge
 
