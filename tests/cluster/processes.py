@@ -509,7 +509,7 @@ class Lab:
             words = "config", "set", f"replication.ordering={value}", "--yes", address
             eventually(lambda: everwrite(*words, cwd=self.folder, check=False).returncode == 0, seconds=READY_SECONDS)
             ports = [self.port(region, "http", node) for region in self.regions for node in range(self.nodes)]
-            eventually(lambda: all((http_get(at, "/v1/homes/ordered")[1] == b"[]") == bool(value) for at in ports))
+            eventually(lambda: all((http_get(at, "/v1/homes/ordered")[1][:2] == b"[]") == bool(value) for at in ports))
 
         choose("local")
         yield

@@ -17,7 +17,7 @@ class Outcome(enum.Enum):
 
 
 class Order(enum.IntEnum):
-    """The class of a write. An *ordered* one runs at its home; see order_classes.pxd."""
+    """The class of a write. An *ordered* one runs at its home; see routing/order_classes.pxd."""
 
     LOCAL = 0  # it merges
     HOME = 1  # it is ordered

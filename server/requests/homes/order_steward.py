@@ -246,8 +246,8 @@ class OrderSteward:
 
     def problems(self) -> list[str]:
         """The homes that are lost and do not fail over."""
-        regions = self._broadcast.regions()
-        lost = (each for each in self._table.order_moves() if not (each.voters or regions.get(each.region or "", True)))
+        away = {region for region, nodes in self._broadcast.regions().items() if not nodes}
+        lost = (each for each in self._table.order_moves() if each.region in away and not each.voters)
         return [
             f"{name_of(each.prefix)} (locks, pops, scripts) stop in {self._region}, which cannot reach their home "
             f"{each.region}. If it is down, run `{move_command(each.prefix, self._region)} --force`"

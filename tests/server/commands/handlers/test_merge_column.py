@@ -51,7 +51,8 @@ CASES = {
     "set k 10 ex 5000": f"{expiries('GT')} / {expiries('xx')} / persist k / getex k persist",
     "sadd k x y / sadd a p x / sadd b q y": """
         sadd k p|q / srem k x|y / spop k 2 / smove k a|b x / sinterstore k a|b / sunionstore k a|b / sdiffstore k a|b
-        copy a|b j / copy a|b k REPLACE / rename k a|b / renamenx a|b j / move k 1|2 / swapdb 0 1 / sort a|b alpha store k
+        copy a|b j / copy a|b k REPLACE / rename k a|b / renamenx a|b j / move k 1|2 / swapdb 0 1
+        sort a|b alpha store k
         restore k 1000000|2000000 DUMP REPLACE / restore j 1000000|2000000 DUMP
     """,
     "hset k f 1 g 2": f"""
