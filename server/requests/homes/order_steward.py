@@ -196,6 +196,9 @@ class OrderSteward:
             await next_poll(SLICE_SECONDS)
             (counts, keys), users = self._frontend.levels.use.take(), {**self._users(), 0: self._region}
             uses = [Use(users[region], number, count) for (region, number), count in counts.items()]
+            # Status reaches every region, so it names no key that one of them may not store.
+            may_store, regions = self._table.order_rows.may_store, self._broadcast.regions()
+            keys = [x if all(may_store(name, x) for name in regions) else database_prefix(database_of(x)) for x in keys]
             self.recent.add(uses, sum(each.count for each in uses if each.region != self._region), keys)
             if self._is_first() and any(map(self._follows_use, self._table.order_moves())):
                 await self._attempt(self._follow_use)

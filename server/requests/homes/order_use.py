@@ -17,7 +17,6 @@ SLICES: Final = 6
 # The share of a database's ordered commands that makes a region its only user.
 NEARLY_ALL: Final = 0.9
 PREFIXES_MAX: Final = 8
-NAME_BYTES_MAX: Final = 16
 
 
 class Use(msgspec.Struct, array_like=True, frozen=True):
@@ -58,8 +57,8 @@ class RecentUse:
 
 
 def _prefix_of(name: bytes) -> bytes:
-    """Up to the first separator. The rest of a key can be a secret, such as a session id."""
-    return name[: name.find(b":", 1) + 1 or NAME_BYTES_MAX]
+    """Up to the first separator, or empty. The rest of a key can be a secret, such as a session id."""
+    return name[: name.find(b":", 1) + 1]
 
 
 class Following:

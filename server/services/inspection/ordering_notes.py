@@ -25,7 +25,7 @@ def ordering_notes(homes: Iterable[Mapping[str, Any]], round_trips: Iterable[Rou
         counts[trips.database, trips.prefix] += trips.count
     for (number, prefix), count in counts.most_common(PREFIXES_MAX):
         setting = f"buckets.{prefix}.ordering=local" if prefix else f"databases.{number}.ordering=local"
-        keys = f"{prefix}*" if prefix else "scripts without keys"
+        keys = f"{prefix}*" if prefix else "other keys"
         yield (
             f"{keys} in database {number}: about {count:,} round trips in the last minute. "
             f"`everwrite config set {shlex.quote(setting)}` ends them; {GIVES_UP}"
