@@ -24,7 +24,7 @@ Connect = Callable[..., redis.Redis]
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Three data nodes and one without data, and last the only node of another region."""
-    folder, options = tmp_path_factory.mktemp("regions"), ("--durability=os", "--partitions=16")
+    folder, options = tmp_path_factory.mktemp("regions"), ("--durability=os", "--partitions=16", "--ordering=local")
     with ExitStack() as opened:
         far = Region(folder, 1, *options, name="far")
         near = Region(folder, 3, *options, api=1, beside=[far])

@@ -16,7 +16,7 @@ from tests.support import eventually
 
 pytestmark = pytest.mark.slow
 
-OPTIONS = ("--bucket=homed:=@slow", "--durability=os", "--request-timeout-ms=10000")
+OPTIONS = ("--bucket=homed:=@slow", "--durability=os", "--request-timeout-ms=10000", "--ordering=local")
 CREATE = "return redis.call('SET', KEYS[1] or ARGV[1], 1)"
 FOLLOW = "return redis.call('GET', redis.call('GET', ARGV[1]) or 'absent')"
 
