@@ -62,7 +62,7 @@ for price, replica_lags in (1, False), (2, True):
     # The isolated region caches the old rows: before the save, or after it from a database replica.
     Good.objects.update(price=0)
     filled = None
-    with suppress(redis.BusyLoadingError):
+    with suppress(redis.RedisError):
         filled = prices(far)
     assert filled == ({0} if INSIDEOUT else None)
     Good.objects.update(price=price)

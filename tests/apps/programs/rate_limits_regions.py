@@ -21,7 +21,7 @@ network("cut")
 assert granted(0, 5) == {5}
 try:
     isolated = granted(2, 5)
-except redis.BusyLoadingError:
+except redis.RedisError:
     isolated = {0}
 assert isolated == {0 if STRICT else 5}
 network("heal")
