@@ -27,7 +27,8 @@ from cacheops.redis import redis_client  # noqa: E402
 from django.db import connection, models  # noqa: E402
 
 ROWS = range(1, 4)
-near, other, far = pools = [redis.ConnectionPool.from_url(url) for url in urls]
+# A fill that its client abandons can still run after the invalidation, so clients wait for the outcome.
+near, other, far = pools = [redis.ConnectionPool.from_url(url, socket_timeout=30) for url in urls]
 
 
 class Good(models.Model):
