@@ -82,7 +82,6 @@ def build_instrumented(copy: Path, patterns: Sequence[str], compiler: str = "cc"
     shutil.rmtree(copy, ignore_errors=True)
     shutil.copytree(ROOT / "build" / "links", copy)
     objects.mkdir(exist_ok=True)
-    # Not in the threads: sysconfig initializes itself without a lock before Python 3.12.
     suffix, include = sysconfig.get_config_var("EXT_SUFFIX"), sysconfig.get_path("include")
     # Unoptimized, which compiles several times faster. Python builds its extensions with -fwrapv.
     command = [compiler, *FLAGS.split(), *flags, "-O0", "-fwrapv", "-DNDEBUG", "-shared", "-fPIC", f"-I{include}"]

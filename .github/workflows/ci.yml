@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 35
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # The grey-failure tests create network namespaces.
       options: --init --privileged
     steps:

@@ -20,11 +20,10 @@ jobs:
       matrix:
         area: [engine, crash, server, simulation, histories, cluster, links, deploy, import, backup, apps, kafka,
                chaos, combination, sanitizers, fuzz, upgrade, docs, bench, performance, newest, lowest]
-        python: ["3.11"]
+        python: ["3.14"]
         include:
-          - {area: wheels, python: "3.12"}
-          - {area: wheels, python: "3.13"}
           - {area: wheels, python: "3.14"}
+          - {area: wheels, python: "3.15"}
     runs-on: ubuntu-24.04
     timeout-minutes: 350
     container:
@@ -42,7 +41,7 @@ jobs:
         with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
       - if: matrix.area == 'apps'
         uses: actions/setup-node@v5
-        with: {node-version: 22}
+        with: {node-version: 26}
       - if: matrix.area == 'apps'
         uses: actions/setup-go@v6
         with: {go-version-file: tests/apps/programs/goredis/go.mod, cache: false}

@@ -1,6 +1,6 @@
 # From the repository's root: docker build --file docs/deploy/Dockerfile --tag everwrite:0.7.0 .
 
-FROM python:3.12-bookworm AS build
+FROM python:3.14-bookworm AS build
 WORKDIR /src
 COPY LICENSE README.md pyproject.toml setup.py ./
 COPY engine engine
@@ -10,7 +10,7 @@ COPY wheels wheels
 COPY docs/deploy/alerts.yml docs/deploy/
 RUN python3 -m venv /opt/everwrite && /opt/everwrite/bin/pip install --no-cache-dir '.[kafka,s3,geoip,chinese]'
 
-FROM python:3.12-slim-bookworm
+FROM python:3.14-slim-bookworm
 RUN useradd --uid 10001 --user-group --no-create-home everwrite \
     && install --directory --owner everwrite --group everwrite /var/lib/everwrite
 COPY --from=build /opt/everwrite /opt/everwrite

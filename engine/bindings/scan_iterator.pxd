@@ -6,7 +6,6 @@ little and a long one few acquisitions.
 Thread safety: a scan is for one thread at a time; another one that comes in between is refused.
 """
 
-from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.state cimport Head
@@ -33,7 +32,6 @@ cdef class Scan:
     cdef bint reverse
     cdef bint with_keys
     cdef bint with_values
-    cdef PyObject* pair                 # the tuple that was yielded last: used again when nobody else holds it
 
     cdef int fill(self) except -1
     cdef int read_chunk(self) noexcept nogil

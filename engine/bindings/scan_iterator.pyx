@@ -1,7 +1,6 @@
 """Scans: see scan_iterator.pxd."""
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
-from cpython.ref cimport PyObject, Py_XDECREF
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
@@ -28,44 +27,6 @@ from everwrite.util.coding cimport (
     store_u32,
 )
 from everwrite.util.status cimport Status, fault_corrupt
-
-cdef extern from *:
-    """
-    /* A pair of new bytes objects. Reuses the previous tuple if the caller has dropped it, except from Python 3.14 on,
-       where a tuple caches its hash. */
-    static PyObject* ew_pair(
-        PyObject** last, const char* key, Py_ssize_t key_size, const char* value, Py_ssize_t value_size
-    ) {
-        PyObject *first, *second, *old, *pair = *last;
-        first = PyBytes_FromStringAndSize(key, key_size);
-        if (first == NULL) return NULL;
-        second = PyBytes_FromStringAndSize(value, value_size);
-        if (second == NULL) { Py_DECREF(first); return NULL; }
-        if (pair != NULL && Py_REFCNT(pair) == 1) {
-            PyObject* old_first = PyTuple_GET_ITEM(pair, 0);
-            PyObject* old_second = PyTuple_GET_ITEM(pair, 1);
-            PyTuple_SET_ITEM(pair, 0, first);
-            PyTuple_SET_ITEM(pair, 1, second);
-            Py_INCREF(pair);
-            Py_DECREF(old_first);
-            Py_DECREF(old_second);
-            return pair;
-        }
-        pair = PyTuple_New(2);
-        if (pair == NULL) { Py_DECREF(first); Py_DECREF(second); return NULL; }
-        PyTuple_SET_ITEM(pair, 0, first);
-        PyTuple_SET_ITEM(pair, 1, second);
-        if (PY_VERSION_HEX >= 0x030E0000) return pair;
-        old = *last;
-        Py_INCREF(pair);
-        *last = pair;
-        Py_XDECREF(old);
-        return pair;
-    }
-    """
-    object ew_pair(
-        PyObject** last, const char* key, Py_ssize_t key_size, const char* value, Py_ssize_t value_size
-    )
 
 cdef enum:
     ITEM_HEADER = 8
@@ -97,7 +58,6 @@ cdef class Scan:
         buffer_free(&self.chunk)
         buffer_free(&self.resume)
         head_free(&self.head)
-        Py_XDECREF(self.pair)
 
     cdef void finish(self) noexcept:
         """Let go of what the iterator holds in memory and files."""
@@ -135,7 +95,10 @@ cdef class Scan:
             return PyBytes_FromStringAndSize(<const char*>item, key_size)
         if not self.with_keys:
             return PyBytes_FromStringAndSize(<const char*>item + key_size, value_size)
-        return ew_pair(&self.pair, <const char*>item, key_size, <const char*>item + key_size, value_size)
+        return (
+            PyBytes_FromStringAndSize(<const char*>item, key_size),
+            PyBytes_FromStringAndSize(<const char*>item + key_size, value_size),
+        )
 
     cdef int fill(self) except -1:
         """Read the next chunk, which may turn out empty, or find that there is none."""

@@ -20,7 +20,7 @@ def tls_context(ca: File | None = None, cert: File | None = None, key: File | No
         context = ssl.create_default_context(cafile=ca)
     except OSError as error:
         raise OSError(f"cannot load the certificate authority {ca}: {error.strerror or error}") from None
-    # Python 3.13 sets this flag, which rejects an authority from a plain `openssl req -x509`: it has no key usage.
+    # This default flag rejects an authority from a plain `openssl req -x509`: it has no key usage.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if cert is not None:
         try:

@@ -1,4 +1,4 @@
-"""Certificates as operators make them with the `openssl` command, and Python 3.13's TLS defaults."""
+"""Certificates as operators make them with the `openssl` command."""
 
 from __future__ import annotations
 
@@ -21,15 +21,3 @@ def plain_certificates(folder: Path) -> tuple[Path, Path, Path]:
         files = ["-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
         subprocess.run([*request, *files, *options], cwd=folder, check=True, capture_output=True)
     return folder / "ca.pem", folder / "server.pem", folder / "server.key"
-
-
-def verify_strictly_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make `ssl.create_default_context` set VERIFY_X509_STRICT, as it does from Python 3.13 on."""
-    create = ssl.create_default_context
-
-    def create_strict(*arguments: Any, **options: Any) -> ssl.SSLContext:
-        context = create(*arguments, **options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", create_strict)

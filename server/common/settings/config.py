@@ -269,12 +269,10 @@ def parse_toml(text: str, file: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text.removeprefix("\ufeff"))
     except tomllib.TOMLDecodeError as error:
-        # Until Python 3.14 the position is only in the text.
-        found = re.fullmatch(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)", str(error), re.DOTALL)
-        what, line_text = (found[1], found[2]) if found else (str(error), None)
         lines = text.rstrip().count("\n") + 1
-        where = f"line {line_text}, column {found[3]}" if found and line_text else f"line {lines}, at the end"
-        raise ConfigError(f"{file}: {where}: not valid TOML: {what}") from error
+        is_at_end = error.pos >= len(error.doc)
+        where = f"line {lines}, at the end" if is_at_end else f"line {error.lineno}, column {error.colno}"
+        raise ConfigError(f"{file}: {where}: not valid TOML: {error.msg}") from error
     except RecursionError as error:
         raise ConfigError(f"{file}: not valid TOML: nested too deeply") from error
 

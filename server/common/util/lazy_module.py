@@ -11,7 +11,7 @@ __all__ = ["LazyModule"]
 class LazyModule:
     """Imports the module `name` at the first use of an attribute.
 
-    Unlike `importlib.util.LazyLoader`, it does not import parent packages early, and is thread-safe in Python 3.11.
+    Unlike `importlib.util.LazyLoader`, it does not import parent packages early.
     """
 
     def __init__(self, name: str) -> None:

@@ -3,6 +3,7 @@
   <groupId>everwrite</groupId>
   <artifactId>clients-for-tests</artifactId>
   <version>1</version>
+  <prerequisites><maven>3.10</maven></prerequisites>
   <dependencies>
     <dependency><groupId>org.redisson</groupId><artifactId>redisson</artifactId><version>4.8.0</version></dependency>
     <dependency><groupId>io.lettuce</groupId><artifactId>lettuce-core</artifactId><version>7.9.0.RELEASE</version></dependency>

@@ -13,7 +13,7 @@ from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import load
 from everwrite.server.common.util import http_client
 from tests.support import free_port
-from tests.support.openssl import plain_certificates, verify_strictly_by_default
+from tests.support.openssl import plain_certificates
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -154,7 +154,6 @@ def test_a_response_that_echoes_the_request_is_not_quoted(server, monkeypatch):
 
 
 def test_a_webhook_trusts_an_authority_without_key_usage(server, monkeypatch, tmp_path):
-    verify_strictly_by_default(monkeypatch)
     ca, cert, key = plain_certificates(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(cert, key)

@@ -22,7 +22,7 @@ from everwrite.server.control.config_sync.etcd_view import EtcdView, put
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST
 from tests.support import free_port
-from tests.support.openssl import plain_certificates, verify_strictly_by_default
+from tests.support.openssl import plain_certificates
 
 pytestmark = pytest.mark.slow
 
@@ -69,9 +69,7 @@ async def write(client: EtcdClient, name: str) -> None:
     await client.call("kv/put", put(f"{VIEW.prefix}{name}", b"[]"))
 
 
-def test_an_authority_without_key_usage_is_trusted(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    verify_strictly_by_default(monkeypatch)
-
+def test_an_authority_without_key_usage_is_trusted(settings: Settings) -> None:
     async def main() -> None:
         client = EtcdClient(settings)
         assert "header" in await client.call("kv/range", VIEW.keys())
