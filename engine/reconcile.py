@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -66,13 +66,11 @@ if TYPE_CHECKING:
 
 __all__ = ["EXAMPLES_MAX", "Initiator", "Reconciled", "Responder", "sync"]
 
-Numbers: TypeAlias = NDArray[np.uint64]
-_M = TypeVar("_M", Root, Digests, States)
-_T = TypeVar("_T")
-Portions: TypeAlias = Generator[None, None, _T]
+type Numbers = NDArray[np.uint64]
+type Portions[T] = Generator[None, None, T]
 # A conversation stops where it asks something, and in the middle of what takes long.
-_Talk: TypeAlias = Generator[Message | None, Message, _T]
-_Collected: TypeAlias = tuple[list[bytes | StateParts], int]
+type _Talk[T] = Generator[Message | None, Message, T]
+type _Collected = tuple[list[bytes | StateParts], int]
 
 LEAF_BITS: Final = 14
 NODES_MAX: Final = 1024
@@ -221,7 +219,7 @@ class Contents:
 
     def _slices(self, prefixes: Numbers, bits: int) -> list[slice]:
         starts, ends = _bounds(self._hashes, prefixes, bits)
-        return list(map(slice, starts.tolist(), ends.tolist()))
+        return list(map(slice, starts.tolist(), ends.tolist(), strict=True))
 
     def counted(self, prefixes: Numbers, bits: int) -> Iterator[NDArray[Any]]:
         """Of each scanned node, the items of keys of which something counts."""
@@ -690,7 +688,7 @@ def _join(
     return batch.count, joined[2], []
 
 
-def _expect(message: Message, wanted: type[_M]) -> _M:
+def _expect[M: (Root, Digests, States)](message: Message, wanted: type[M]) -> M:
     if not isinstance(message, wanted):
         raise ProtocolError(f"a {type(message).__name__} came in answer; expected was a {wanted.__name__}")
     return message

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgpack
 import numpy as np
@@ -42,7 +42,7 @@ BITS_MIN: Final = 4
 BITS_MAX: Final = 12
 """Partitions are named by so many bits of a hash."""
 
-Numbers: TypeAlias = NDArray[np.uint64]
+type Numbers = NDArray[np.uint64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ class Entries:
     first: bytes
 
 
-Message: TypeAlias = Root | Ask | Digests | Offer | States | Push | Entries
+type Message = Root | Ask | Digests | Offer | States | Push | Entries
 
 _SUMMED = 0xFFFFFFFF
 
@@ -240,7 +240,7 @@ def _vector(value: object, what: str) -> dict[int, int]:
 def _horizon(value: Any) -> Horizon:
     try:
         return decode_horizon(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _refuse("the horizon") from None
 
 

@@ -78,7 +78,7 @@ def decode_report(value: bytes, applied: Mapping[int, int] = {}) -> dict[int, in
         listed = {int(origin): int(timestamp) for origin, timestamp in fields["applied"].items()}
         is_valid = all(0 <= each < 1 << 64 for dot in listed.items() for each in dot)
         return unfold(listed, fields.get("folded", {}), applied) if is_valid else None
-    except (ValueError, TypeError, KeyError, AttributeError, msgpack.exceptions.UnpackException):
+    except ValueError, TypeError, KeyError, AttributeError, msgpack.exceptions.UnpackException:
         return None
 
 

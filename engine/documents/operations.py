@@ -7,7 +7,7 @@ the match has another type than the operation needs. A key that does not exist h
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.documents.selectors import Member, Query, items_in, same_value
 from everwrite.errors import JsonError
@@ -42,7 +42,6 @@ __all__ = [
     "types",
 ]
 
-_Result = TypeVar("_Result")
 # The names and indexes that lead to a value.
 Location = tuple[str | int, ...]
 
@@ -53,12 +52,12 @@ _OBJECT: Final = ("object",)
 _STRING: Final = ("string",)
 
 
-def _each(
-    document: JsonView, path: Path, wanted: tuple[str, ...], act: Callable[[JsonNode], _Result]
-) -> list[_Result | None]:
+def _each[Result](
+    document: JsonView, path: Path, wanted: tuple[str, ...], act: Callable[[JsonNode], Result]
+) -> list[Result | None]:
     """Act on each match of a wanted type. Deeper ones come first, since an edit may remove what is below it."""
     nodes = path.query.find(document)
-    results: list[_Result | None] = [None] * len(nodes)
+    results: list[Result | None] = [None] * len(nodes)
     # A repeated match has to see the earlier edit.
     locations = _locations(document, nodes) if len({node.name for node in nodes}) < len(nodes) else None
     for at in sorted(range(len(nodes)), key=lambda at: -nodes[at].depth):
@@ -288,7 +287,7 @@ def append_text(document: JsonDocument, path: Path, text: str) -> list[int | Non
     )
 
 
-def _written(document: JsonDocument, node: JsonNode, value: _Result) -> _Result:
+def _written[Result](document: JsonDocument, node: JsonNode, value: Result) -> Result:
     document.set(node, value)
     return value
 

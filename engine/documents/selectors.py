@@ -257,7 +257,7 @@ def compile_pattern(text: str) -> Any:
     options.log_errors, options.max_mem, options.never_capture = False, _PATTERN_BYTES_MAX, True
     try:
         return re2.compile(text, options)
-    except (re2.error, UnicodeError):
+    except re2.error, UnicodeError:
         return None
 
 

@@ -177,7 +177,7 @@ def decode_cursor(cursor: str | bytes) -> list[Shard]:
             shards: list[Shard] = _decoder.decode(content)
             _check(shards)
             return shards
-    except (ValueError, RecursionError, zlib.error, msgspec.DecodeError):
+    except ValueError, RecursionError, zlib.error, msgspec.DecodeError:
         raise CursorError("the cursor is invalid: pass one that a change feed has returned, unchanged") from None
     raise CursorError(f"the cursor has version {data[0]}, and this release reads only version {VERSION}: upgrade it")
 

@@ -1,9 +1,10 @@
 import os
-from typing import Literal, Protocol, Self, TypeAlias, type_check_only
+from collections.abc import Buffer
+from typing import Literal, Protocol, Self, type_check_only
 
-from typing_extensions import Buffer, disjoint_base
+from typing_extensions import disjoint_base
 
-_Path: TypeAlias = str | bytes | os.PathLike[str]
+type _Path = str | bytes | os.PathLike[str]
 
 @type_check_only
 class Lock(Protocol):

@@ -41,6 +41,6 @@ def describe_holder(content: bytes) -> str:
         os.kill(int(pid), 0)
     except ProcessLookupError:
         words += "; it has ended, but a process that it forked lives"
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         pass  # it is another user's, or the number is none
     return words

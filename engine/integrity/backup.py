@@ -95,7 +95,7 @@ def decode_marker(data: bytes, path: str) -> BackupInfo:
         files = {name: (size, crc) for name, size, crc in names}
         numbers = [moment_ms, origin, *chain.from_iterable(files.values())]
         valid = all(type(each) is int and each >= 0 for each in numbers) and all(type(each) is str for each in files)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         valid = False
     if not valid:
         raise CorruptionError(f"{path}: cannot be decoded: use another backup", path=path, offset=_HEADER.size)

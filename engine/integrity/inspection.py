@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from everwrite.errors import CorruptionError, FormatError, LogCutError, StorageError, shown_key
 from everwrite.fs.files import Files
@@ -19,7 +18,6 @@ from everwrite.wal.reader import segment_starts
 __all__ = ["Meter", "check_file", "check_log", "check_table", "fault_of", "place", "table_name"]
 
 Progress = Callable[[int], object]
-T = TypeVar("T")
 
 WITHOUT_DIRECTORY = "all of the table, but what a salvage finds of its blocks"
 
@@ -88,7 +86,7 @@ def check_table(files: Files, path: str, info: TableInfo) -> list[Damage]:
     return [Damage(path, each.offset, each.reason, _range(each.first_key, each.next_key)) for each in found]
 
 
-def check_file(path: str, meter: Meter, decode: Callable[[bytes, str], T]) -> T | None:
+def check_file[T](path: str, meter: Meter, decode: Callable[[bytes, str], T]) -> T | None:
     """Read a small file and decode it; None when it is damaged. Raises FormatError."""
     try:
         data = bytes(meter.files.read_file(path))

@@ -34,7 +34,7 @@ def refuse_newer_files(files: Files, directory: str) -> None:
                 check()
             except FormatError:
                 raise
-            except (StorageError, LogCutError):
+            except StorageError, LogCutError:
                 continue
 
 

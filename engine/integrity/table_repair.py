@@ -416,7 +416,7 @@ class TableRepair:
             try:
                 for _ in self._patch.frames(position, found[0], leaf_bitmap(0)):
                     pass
-            except (StorageError, LogCutError):
+            except StorageError, LogCutError:
                 break
             found = position, applied
         return found

@@ -30,7 +30,7 @@ def current_boot_id() -> bytes:
     """Return 16 bytes that change when the machine reboots. Without /proc they are random."""
     try:
         return uuid.UUID(Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()).bytes
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return uuid.uuid4().bytes
 
 

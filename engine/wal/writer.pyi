@@ -1,7 +1,7 @@
-from collections.abc import Iterable
+from collections.abc import Buffer, Iterable
 from contextlib import AbstractContextManager
 
-from typing_extensions import Buffer, disjoint_base
+from typing_extensions import disjoint_base
 
 from everwrite.wal.appender import WalAppender
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack
+from typing import Any, Final, NamedTuple, TypedDict, Unpack
 
 from everwrite.errors import ConfigError, Outcome, TooLargeError
 from everwrite.util.choices import parse_choice
@@ -30,7 +30,6 @@ __all__ = [
     "safety_of",
 ]
 
-T = TypeVar("T")
 Arg = bytes | str | int | float
 
 LEVELS: Final = ("ONE", "LOCAL_QUORUM", "GLOBAL_QUORUM", "ALL", "SERIAL")
@@ -65,7 +64,7 @@ WITH_ID: Final = Safety.REPEATABLE, Safety.ONCE
 
 
 @dataclass(frozen=True, slots=True)
-class Command(Generic[T]):
+class Command[T]:
     """One command: its words (none: nothing needs to be asked), the reader of its reply, and the call's options."""
 
     args: tuple[Arg, ...]
@@ -165,7 +164,7 @@ def nothing(reply: Any) -> None:
     """Ignore a reply."""
 
 
-def make_command(args: tuple[Arg, ...], read: Callable[[Any], T], options: Options) -> Command[T]:
+def make_command[T](args: tuple[Arg, ...], read: Callable[[Any], T], options: Options) -> Command[T]:
     """A command from its words. Raises TooLargeError, and ValueError for `max_staleness` on a write."""
     safety, limit = safety_of(args), options.pop("max_staleness", None)
     if limit is not None:
@@ -196,7 +195,7 @@ def _check_size(args: tuple[Arg, ...]) -> None:
     raise error
 
 
-def answered(value: T, options: Options) -> Command[T]:
+def answered[T](value: T, options: Options) -> Command[T]:
     """A command on nothing: no server needs to be asked."""
     return Command((), lambda reply: value, Safety.READ, options)
 

@@ -6,7 +6,7 @@ import os
 import threading
 import weakref
 from contextlib import suppress
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 __all__ = ["PerProcess", "disown"]
 
@@ -19,15 +19,13 @@ class Pool(Protocol):
         ...
 
 
-P = TypeVar("P", bound=Pool)
-
 _holders: weakref.WeakSet[PerProcess[Any]] = weakref.WeakSet()
 # Kept alive: finalizing an inherited stream could touch the event loop that is shared with the parent.
 _inherited: list[Pool] = []
 _locks: dict[int, threading.Lock] = {}
 
 
-class PerProcess(Generic[P]):
+class PerProcess[P: Pool]:
     """Holds a pool, and replaces it in every child process."""
 
     def __init__(self, pool: P) -> None:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import json
 import operator
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Literal, TypeVar, Unpack
+from typing import Any, Final, Literal, Unpack
 
 from everwrite.client.commands import Arg, Command, Options, bytes_only, make_command
 from everwrite.errors import JsonError
-
-T = TypeVar("T")
 
 SET_OPTIONS: Final[dict[str | None, tuple[bytes, ...]]] = {None: (), "absent": (b"NX",), "present": (b"XX",)}
 
@@ -36,7 +34,7 @@ def _text(value: object) -> bytes:
         raise JsonError(f"invalid JSON: {error}") from None
 
 
-def _at(
+def _at[T](
     key: bytes, name: str, path: str, args: Iterable[Arg], read: Callable[[Any], T], options: Options
 ) -> Command[T]:
     bytes_only(key)
@@ -52,7 +50,7 @@ def _matches(reply: bytes | None) -> list[Any]:
     return [] if reply is None else list(json.loads(reply))
 
 
-def _each(read: Callable[[Any], T]) -> Callable[[list[Any]], list[T | None]]:
+def _each[T](read: Callable[[Any], T]) -> Callable[[list[Any]], list[T | None]]:
     return lambda reply: [None if each is None else read(each) for each in reply]
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, final, overload
 
 from everwrite.client.commands import Command
 
@@ -40,13 +40,13 @@ class Recorded:
 Mode = TypeVar("Mode")
 
 
-class Modal(Generic[Mode]):
+class Modal[Mode]:
     """An object with methods that follow its mode."""
 
     _awaited = False  # whether the mode is `Awaited`
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, because all of its I/O blocks."""
     try:
         coroutine.send(None)
@@ -57,7 +57,7 @@ def complete(coroutine: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("a call of the blocking client tried to suspend")
 
 
-class Method(Generic[P, T]):
+class Method[**P, T]:
     """A descriptor that binds one of two functions, by the mode of the instance."""
 
     def __init__(self, plain: Callable[..., Any], awaited: Callable[..., Coroutine[Any, Any, Any]]) -> None:
@@ -82,7 +82,7 @@ class Method(Generic[P, T]):
         return MethodType(self._functions[instance._awaited], instance)
 
 
-def operation(build: Callable[P, Command[T]]) -> Method[P, T]:
+def operation[**P, T](build: Callable[P, Command[T]]) -> Method[P, T]:
     """A method that passes the command of `build` to its object's `_call`."""
 
     @wraps(build)
@@ -96,7 +96,7 @@ def operation(build: Callable[P, Command[T]]) -> Method[P, T]:
     return Method(plain, awaited)
 
 
-def key_operation(build: Callable[Concatenate[bytes, P], Command[T]]) -> Method[P, T]:
+def key_operation[**P, T](build: Callable[Concatenate[bytes, P], Command[T]]) -> Method[P, T]:
     """A method of a view: `build` gets the view's key, and the view's client gets the command."""
 
     @wraps(build)
@@ -110,7 +110,7 @@ def key_operation(build: Callable[Concatenate[bytes, P], Command[T]]) -> Method[
     return Method(plain, awaited)
 
 
-def procedure(steps: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:
+def procedure[**P, T](steps: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:
     """Decorates a coroutine method that awaits nothing but the connection pool, so that it can also block."""
 
     @wraps(steps)

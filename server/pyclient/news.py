@@ -100,7 +100,7 @@ def _leader_map(lines: dict[str, str]) -> LeaderMap | None:
         buckets = [(bytes.fromhex(each["prefix"]), each["consistency"]) for each in _numbered(lines, "bucket")]
         levels = Levels(lines["consistency"], tuple(sorted(buckets, key=lambda each: (-len(each[0]), each))))
         placement = PlacementRule.decode(bytes.fromhex(lines.get("placement", "")))
-    except (FormatError, KeyError, ValueError):
+    except FormatError, KeyError, ValueError:
         return None
     if not 0 < partitions <= PARTITIONS_MAX or partitions.bit_count() != 1:
         return None
@@ -117,5 +117,5 @@ def _node(fields: dict[str, str]) -> Told | None:
         address = parse_address(fields["address"])
         seconds = float(fields.get("round_trip_ms", "inf")) / 1000
         return Told(fields["region"], address, fields.get("state", ""), math.inf if math.isnan(seconds) else seconds)
-    except (ConfigError, KeyError, ValueError):
+    except ConfigError, KeyError, ValueError:
         return None  # it may be of a newer version

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from everwrite.client.commands import Command
 from everwrite.client.modes import Recorded
@@ -13,7 +13,7 @@ __all__ = ["Later", "Recorder", "checked"]
 T = TypeVar("T")
 
 
-class Later(Generic[T]):
+class Later[T]:
     """The result of a command in a pipeline, once that has run."""
 
     __slots__ = ("_done", "_result")

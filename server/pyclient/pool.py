@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from ssl import SSLContext
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from everwrite.client.addresses import Address
 from everwrite.client.commands import Command, Options
@@ -83,10 +83,7 @@ class Transport(Protocol):
         """Sleep. It may end early once `closed` is set."""
 
 
-C = TypeVar("C", bound=HasWire)
-
-
-class Idle(Generic[C]):
+class Idle[C: HasWire]:
     """Idle connections, the most recently used last.
 
     Idle and used connections together are at most `limit`, plus `limit` for each leader: otherwise requests for

@@ -291,7 +291,7 @@ class Requests:
             progress.pinned = True
             try:
                 yield from self._attempt(progress, address)
-            except (Unconnected, Lost):
+            except Unconnected, Lost:
                 yield Discard()
                 self._written.discard(address)
             reply = progress.replies[0] if progress.replies else None
@@ -326,7 +326,7 @@ class Requests:
                 raise self._unreachable(progress)
             yield Pause(wait)
 
-    def _attempt(self, progress: _Progress, address: Address) -> Generator[Effect, Any, None]:
+    def _attempt(self, progress: _Progress, address: Address) -> Generator[Effect, Any]:
         now = progress.began = self._now()
         until = progress.until
         if self._safety(progress) < Safety.SINGLE and not self.router.alone(address):
@@ -392,7 +392,7 @@ class Requests:
         usual = LEADER_CONNECT_SECONDS + LEADER_CONNECT_ROUND_TRIPS * self.router.round_trip(progress.leader.address)
         return min(self._connect_seconds, usual, LEADER_CONNECT_PART * (progress.until - progress.began))
 
-    def _identify(self, wire: Wire, progress: _Progress, leader: Leader, until: float) -> Generator[Effect, Any, None]:
+    def _identify(self, wire: Wire, progress: _Progress, leader: Leader, until: float) -> Generator[Effect, Any]:
         """Raise `Lost` unless the connection reaches `leader`, with the same default levels if the request uses them.
 
         Behind NAT or a tunnel, the address that a leader reports may belong to an unrelated server.
@@ -414,7 +414,7 @@ class Requests:
             raise Lost("it is not the expected leader, or has other default levels", sent=False)
         self.router.leaders.reached(wire.address)
 
-    def _greet(self, wire: Wire, until: float, limit: float) -> Generator[Effect, Any, None]:
+    def _greet(self, wire: Wire, until: float, limit: float) -> Generator[Effect, Any]:
         """Introduce the client by `limit`, for a request that ends at `until`."""
         if wire.greeted:
             return
@@ -434,7 +434,7 @@ class Requests:
         wire.accept_database(replies[2:])
         self.router.measured(wire.address, self._now() - asked)
 
-    def _prepare(self, wire: Wire, progress: _Progress, until: float) -> Generator[Effect, Any, None]:
+    def _prepare(self, wire: Wire, progress: _Progress, until: float) -> Generator[Effect, Any]:
         """Introduce the client, and bring the connection to the level asked for."""
         yield from self._greet(wire, until, until)
         replies: list[Any] = []
@@ -448,7 +448,7 @@ class Requests:
             yield Talk(b"".join(map(packed, words)), replies, len(words), until)
             wire.accept_token(replies, token)
 
-    def _converse(self, wire: Wire, progress: _Progress, until: float) -> Generator[Effect, Any, None]:
+    def _converse(self, wire: Wire, progress: _Progress, until: float) -> Generator[Effect, Any]:
         if not progress.unknown:
             # Whatever was sent before was not applied.
             progress.ids = [
@@ -584,9 +584,7 @@ class Requests:
         self._budget -= 1
         return True
 
-    def _failed(
-        self, progress: _Progress, address: Address, failure: Unconnected | Lost
-    ) -> Generator[Effect, Any, None]:
+    def _failed(self, progress: _Progress, address: Address, failure: Unconnected | Lost) -> Generator[Effect, Any]:
         yield Discard()
         self._written.discard(address)
         progress.tried.add(address)

@@ -136,7 +136,7 @@ def _seconds(what: str, given: Duration | None, told: str | None, default: float
     with suppress(TypeError, ValueError):
         try:
             seconds = float(value)  # type: ignore[arg-type]  # in a URL, a bare number is seconds
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             seconds = to_seconds(value, what)
     if not 0 < seconds < math.inf:
         raise ConfigError(f"{what}={value!r}: expected seconds, more than 0, or a duration such as 500ms")
@@ -147,7 +147,7 @@ def _count(what: str, given: int | None, told: str | None) -> int:
     value: int | str = CONNECTIONS_MAX if given is None and told is None else (told or "") if given is None else given
     try:
         count = int(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         count = 0
     if count < 1:
         raise ConfigError(f"{what}={value!r}: expected a number of connections, at least 1")

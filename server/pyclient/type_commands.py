@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Literal, TypeVar, Unpack
+from typing import Any, Final, Literal, Unpack
 
 from everwrite.client.commands import Arg, Command, Options, answered, bytes_only, make_command, nothing
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import OverflowError, TooLargeError
 
-T = TypeVar("T")
 Scored = tuple[bytes, float]
 Condition = Literal["absent", "present", "greater", "less"]
 
@@ -24,7 +23,7 @@ _ADD_OPTIONS: Final[Mapping[Condition | None, tuple[str, ...]]] = {
 }
 
 
-def _on(key: bytes, name: str, args: Iterable[Arg], read: Callable[[Any], T], options: Options) -> Command[T]:
+def _on[T](key: bytes, name: str, args: Iterable[Arg], read: Callable[[Any], T], options: Options) -> Command[T]:
     bytes_only(key)
     return make_command((name, key, *args), read, options)
 
@@ -49,7 +48,7 @@ def _ends(start: int | None, stop: int | None) -> tuple[int, int]:
     return _integer(start or 0), -1 if stop is None else _integer(stop - 1)
 
 
-def _required(read: Callable[[Any], T], missing: Callable[[], LookupError]) -> Callable[[Any], T]:
+def _required[T](read: Callable[[Any], T], missing: Callable[[], LookupError]) -> Callable[[Any], T]:
     """A reader that raises for a null or empty reply."""
 
     def checked(reply: Any) -> T:
@@ -60,7 +59,7 @@ def _required(read: Callable[[Any], T], missing: Callable[[], LookupError]) -> C
     return checked
 
 
-def _optional(read: Callable[[Any], T]) -> Callable[[Any], T | None]:
+def _optional[T](read: Callable[[Any], T]) -> Callable[[Any], T | None]:
     return lambda reply: None if reply is None else read(reply)
 
 

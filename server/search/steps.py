@@ -48,14 +48,14 @@ class Allowance:
                 raise CommandError("OVERLOADED the node's memory for large queries is used up; try again later")
 
 
-def batches(items: Iterable[T], size: int = 128) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], size: int = 128) -> Iterator[list[T]]:
     """The items, in lists for one step each."""
     left = iter(items)
     while some := list(islice(left, size)):
         yield some
 
 
-def sorted_in_steps(items: list[T], key: Callable[[T], Any], count: int) -> Steps[list[T]]:
+def sorted_in_steps[T](items: list[T], key: Callable[[T], Any], count: int) -> Steps[list[T]]:
     """The first `count` items of a stable sort."""
     if len(items) <= _RUN:
         return sorted(items, key=key)[:count]

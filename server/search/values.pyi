@@ -1,8 +1,8 @@
-from typing import Any, TypeAlias
+from typing import Any
 
 __all__ = ["TIE_BREAK", "Row", "as_number", "as_text", "order_of", "rows_from", "size_of"]
 
-Row: TypeAlias = dict[Any, Any]
+type Row = dict[Any, Any]
 TIE_BREAK: int
 
 def as_number(value: object) -> float | None: ...

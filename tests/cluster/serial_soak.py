@@ -104,7 +104,7 @@ def load(lab: Lab, history: History, over: threading.Event, thread: int, seed: i
                 assert peers[port].ask("EW.CONSISTENCY", "SERIAL") == b"+OK\r\n"
             key = b"k%d" % choice.randrange(KEYS)
             history.ask(peers[port], key, history.words(choice, key))
-        except (OSError, AssertionError):
+        except OSError, AssertionError:
             if (peer := peers.pop(port, None)) is not None:
                 peer.sock.close()
     for peer in peers.values():

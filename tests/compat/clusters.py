@@ -107,7 +107,7 @@ def check_replication(nodes: list[Node], stage: str) -> None:
         def answers(node: Node, command: tuple[Any, ...], expected: Any) -> bool:
             try:
                 return request(client, node, ("EW.CONSISTENCY", "ONE"), command)[1] == expected
-            except (NotApplied, Unknown):
+            except NotApplied, Unknown:
                 return False
 
         steps = [(node, ("SET", key, key), b"OK") for node, key in zip(nodes, keys, strict=True)]

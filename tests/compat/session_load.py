@@ -48,7 +48,7 @@ class SessionLoad:
             while not self.stopping.is_set():
                 try:
                     self._step(client, *self._rng.sample(self._nodes, 2))
-                except (NotApplied, Unknown):
+                except NotApplied, Unknown:
                     self.stopping.wait(BACKOFF_SECONDS)
 
     def _step(self, client: Client, writer: Node, reader: Node) -> None:

@@ -37,7 +37,7 @@ def pages():
     command = ["git", "archive", RELEASES[PREVIOUS_RELEASE], "README.md", "docs/*.md", ":!docs/internals"]
     try:
         archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         pytest.skip(f"the git history lacks release {PREVIOUS_RELEASE}")
     with tarfile.open(fileobj=BytesIO(archive)) as files:
         return {each.name: files.extractfile(each).read().decode() for each in files if each.isfile()}

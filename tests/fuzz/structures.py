@@ -17,7 +17,7 @@ def unpack(data):
     """The msgpack value in `data`; None if there is none."""
     try:
         return msgpack.unpackb(data, strict_map_key=False)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return None
 
 

@@ -6,7 +6,6 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -15,10 +14,8 @@ from tests.support.ports import free_port as free_port
 ROOT = Path(__file__).resolve().parents[2]
 POLL_SECONDS = 0.02
 
-T = TypeVar("T")
 
-
-def eventually(condition: Callable[[], T], *, seconds: float = 30.0, what: str = "") -> T:
+def eventually[T](condition: Callable[[], T], *, seconds: float = 30.0, what: str = "") -> T:
     """Call `condition` until it returns something true, and return that.
 
     `seconds` is how long to go on before failing: it bounds a hang and is no statement about speed.
@@ -33,7 +30,7 @@ def eventually(condition: Callable[[], T], *, seconds: float = 30.0, what: str =
         time.sleep(POLL_SECONDS)
 
 
-async def eventually_async(condition: Callable[[], T], *, seconds: float = 30.0, what: str = "") -> T:
+async def eventually_async[T](condition: Callable[[], T], *, seconds: float = 30.0, what: str = "") -> T:
     """`eventually` for tests that run inside trio: other tasks run between the calls."""
     deadline = trio.current_time() + seconds
     while True:

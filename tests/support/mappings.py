@@ -31,7 +31,7 @@ def require_nonblocking_reads(folder: Path) -> None:
         file.write(b"x")
         try:
             os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT)
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             pytest.skip("the file system or this build of Python cannot read without waiting")
         finally:
             (folder / "nowait").unlink()

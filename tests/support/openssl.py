@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import ssl
 import subprocess
 from pathlib import Path
-from typing import Any
-
-import pytest
 
 from tests.cluster.processes import HOST, program
 

@@ -1,7 +1,7 @@
 """How much a test runs: a small seeded sample by default, the full count under `.ci/soak`."""
 
 import os
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -11,15 +11,13 @@ FIRST_PASS = os.environ.get("EVERWRITE_TEST_SOAK") == "first"
 # `.ci/soak` draws and prints it.
 FIRST_SEED = int(os.environ.get("EVERWRITE_TEST_SEED") or 0)
 
-T = TypeVar("T")
 
-
-def sized(sample: T, full: T) -> T:
+def sized[T](sample: T, full: T) -> T:
     """`full` in a soak, otherwise `sample`."""
     return full if SOAK else sample
 
 
-def brief(first: T, later: T) -> T:
+def brief[T](first: T, later: T) -> T:
     """`first` in a soak's first pass, otherwise `later`."""
     return first if FIRST_PASS else later
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import permutations
-from typing import Any, TypeVar
+from typing import Any
 
 import everwrite
 from everwrite.api.database import Database
@@ -21,8 +21,6 @@ REPRESENTATIONS = (None, 0, 48)
 TINY_TABLE_BYTES = 400
 # For tests that can afford constant flushes and merges only in a soak.
 SOAK_SIZES = sized({}, {"memtable_bytes": 1, "table_bytes": TINY_TABLE_BYTES})
-
-T = TypeVar("T")
 
 
 def open_store(number: int, **options: Any) -> Database:
@@ -83,7 +81,7 @@ def join_state(sender: Database, receiver: Database, key: bytes) -> None:
     receiver.join_states(sender.answer(receiver.question([key])))
 
 
-def assert_join_laws(stores: Sequence[Database], key: bytes, read: Callable[[Database], T]) -> T:
+def assert_join_laws[T](stores: Sequence[Database], key: bytes, read: Callable[[Database], T]) -> T:
     """Check that the key's states in three stores join to one result in any order and grouping, and return it."""
     results = []
     for first, second, third in permutations(stores):

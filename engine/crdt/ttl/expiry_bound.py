@@ -48,7 +48,7 @@ def decode_clock_report(value: bytes, held: Mapping[int, int] = {}) -> ClockRepo
     try:
         unsynced = {int(origin): int(stamp) for origin, stamp in fields.get("unsynced", {}).items()}
         return ClockReport(applied | unsynced, int(fields.get("clock_ms", 0)), int(fields.get("wanted_ms", 0)))
-    except (AttributeError, TypeError, ValueError, OverflowError):
+    except AttributeError, TypeError, ValueError, OverflowError:
         return None
 
 

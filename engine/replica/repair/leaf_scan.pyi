@@ -1,5 +1,5 @@
 from collections.abc import Generator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,8 +10,6 @@ from everwrite.crdt.placement import PlacementRule
 from everwrite.replica.store import Store
 
 ITEM: np.dtype[np.void]
-
-_T = TypeVar("_T")
 
 def scan_portions(
     store: Store,
@@ -33,4 +31,4 @@ def keys_in(keyspace: object, leaves: Sequence[int] | NDArray[np.int64] | NDArra
 def keys_from(
     keyspace: object, leaves: Sequence[int], start: bytes, count: int
 ) -> tuple[list[bytes], bytes | None]: ...
-def finished(portions: Generator[object, None, _T]) -> _T: ...
+def finished[T](portions: Generator[object, None, T]) -> T: ...

@@ -25,7 +25,7 @@ def manifest_files(manifest: str) -> list[str]:
             words = shlex.split(line)
             fields = dict(zip(words[::2], words[1::2], strict=True))
             names[fields["type"]].append(name := fields["file"])
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             raise RdbError(f"line {number} is not like 'file NAME seq 1 type b'") from None
         if "/" in name or "\0" in name:
             raise RdbError(f"line {number} names a file outside of its directory")

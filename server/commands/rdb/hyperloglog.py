@@ -52,7 +52,7 @@ def string_of(elements: Iterable[tuple[bytes, bytes]]) -> bytes:
     groups: dict[bytes, bytes] = {}
     for name, packed in elements:
         if (other := groups.setdefault(name, packed)) != packed:
-            groups[name] = pack_registers([*map(max, unpack_registers(packed), unpack_registers(other))])
+            groups[name] = pack_registers([*map(max, unpack_registers(packed), unpack_registers(other), strict=True)])
     redis_hash = groups.pop(b"", None) is not None
     if redis_hash and len(groups) <= _SPARSE_GROUPS_MAX and (codes := _sparse_codes(groups)):
         return _SPARSE + _REDIS_HASH + codes

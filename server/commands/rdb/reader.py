@@ -288,14 +288,14 @@ class Reader:
             raise RdbError("a consumer owns an entry that is not pending") from None
 
 
-def _parsed(kind: Callable[[bytes], T], text: bytes) -> T:
+def _parsed[T](kind: Callable[[bytes], T], text: bytes) -> T:
     try:
         return kind(text)
     except ValueError:
         raise RdbError("a number is malformed") from None
 
 
-def _flat(groups: Iterable[Iterable[T]]) -> list[T]:
+def _flat[T](groups: Iterable[Iterable[T]]) -> list[T]:
     return list(chain.from_iterable(groups))
 
 
@@ -305,7 +305,7 @@ def _rows(items: list[bytes], width: int) -> Iterator[tuple[bytes, ...]]:
     return zip(*[iter(items)] * width, strict=True)
 
 
-def _filled(items: list[T]) -> list[T]:
+def _filled[T](items: list[T]) -> list[T]:
     if not items:
         raise Unsupported("a collection is empty")
     return items

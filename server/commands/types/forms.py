@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.bindings.access import has_field_ttls
 from everwrite.server.commands.rdb.commands import Command, with_items
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 
-V = TypeVar("V")
 Ask = Callable[[Sequence[Words]], list[Any]]
 
 
@@ -60,7 +59,7 @@ class Export:
         return (b"SET", self.key, value, b"PXAT", expiry_ms) if expiry_ms else (b"SET", self.key, value)
 
 
-class Form(View, Generic[V]):
+class Form[V](View):
     """A value is a `holder` of `rdb.values`. A type needs `parse`, `write`, `footprint` and `edits`."""
 
     name: bytes  # the reply of TYPE
@@ -148,7 +147,7 @@ class Form(View, Generic[V]):
         raise NotImplementedError
 
 
-def edit_members(
+def edit_members[V](
     export: Export, form: Form[V], value_of: Callable[[dict[bytes, Any]], V], removal: bytes
 ) -> list[Command]:
     """The `edits` of a type whose elements are written and removed by name."""

@@ -75,7 +75,11 @@ class Places:
             return tuple(first), bits
         here = _vector(place)
         # The greater the product, the shorter the way over the globe.
-        ways = sorted((-sum(map(mul, here, there)), name) for name, there in self._regions.items() if name not in first)
+        ways = sorted(
+            (-sum(map(mul, here, there, strict=True)), name)
+            for name, there in self._regions.items()
+            if name not in first
+        )
         return (*first, *(name for _, name in ways)), bits
 
 

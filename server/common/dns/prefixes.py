@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Mapping
-from typing import Generic, TypeVar
 
 from everwrite.server.common.dns.message import Address, Network
 
 __all__ = ["Prefixes"]
 
-T = TypeVar("T")
 
-
-class Prefixes(Generic[T]):
+class Prefixes[T]:
     """What is said of networks. Many of them cost no more than a few, if their prefixes have few lengths."""
 
     def __init__(self, said: Mapping[Network, T]) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection
-from typing import Annotated, Final, Generic, Protocol, Self, TypeVar
+from typing import Annotated, Final, Protocol, Self
 
 import msgspec
 
@@ -57,9 +57,6 @@ class Decree(Protocol):
     def following(self, document: bytes) -> Self:
         """What a proposal holds, if it can follow this one. Raises `ProtocolError`."""
         ...
-
-
-D = TypeVar("D", bound=Decree)
 
 
 class Ballot(msgspec.Struct, array_like=True, frozen=True, order=True):
@@ -128,7 +125,7 @@ class _Attempt:
         self.outvoted = False  # a voter has promised a higher ballot
 
 
-class Register(Generic[D]):
+class Register[D: Decree]:
     """One node's part. `stored` is what `save` was given last (None: nothing yet).
 
     If `save` returns before its data is on disk, later calls of `send` and `chosen` must not take effect until it is.

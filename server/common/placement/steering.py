@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 __all__ = [
     "RAMP_MIN",
@@ -54,10 +54,7 @@ class Standing(Protocol):
     def share(self) -> float: ...
 
 
-T = TypeVar("T", bound=Standing)
-
-
-def serving(regions: Mapping[str, T]) -> dict[str, T]:
+def serving[T: Standing](regions: Mapping[str, T]) -> dict[str, T]:
     """The regions that get clients now."""
     there = {name: region for name, region in regions.items() if region.state in SERVING}
     there = there or {name: region for name, region in regions.items() if region.state == RECOVERING}

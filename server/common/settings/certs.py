@@ -371,7 +371,7 @@ def _own_identity(certificate: x509.Certificate, path: Path) -> Identity:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         uris = []
     identities = [match for match in map(_URI.fullmatch, uris) if match]
     if len(identities) != 1:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -17,8 +17,6 @@ __all__ = ["NODES_SERVICE", "Backup", "Kubernetes", "Resources", "read_table"]
 
 # The headless Service that gives each pod its DNS name.
 NODES_SERVICE: Final = "everwrite-nodes"
-
-Table = TypeVar("Table", bound=msgspec.Struct)
 
 
 class Resources(msgspec.Struct, frozen=True):
@@ -91,7 +89,9 @@ class Kubernetes(msgspec.Struct, frozen=True):
         return [name + domain for name in (f"everwrite-{region}", f"{node}.{NODES_SERVICE}") for domain in domains]
 
 
-def read_table(file: Mapping[str, Any], name: str, kind: type[Table], source: str, problems: list[str]) -> Table | None:
+def read_table[Table: msgspec.Struct](
+    file: Mapping[str, Any], name: str, kind: type[Table], source: str, problems: list[str]
+) -> Table | None:
     """The table `name` of a cluster file. None if it is absent, or if its faults were added to `problems`."""
     if (table := file.get(name)) is None:
         return None

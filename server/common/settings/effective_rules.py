@@ -7,7 +7,7 @@ its longest listed prefix and its instance, so ranges are disjoint.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from everwrite.crdt.buckets import Buckets
 from everwrite.crdt.database_keys import (
@@ -33,7 +33,6 @@ from everwrite.server.common.settings.scope_settings import key_map_of
 
 __all__ = ["ClusterState", "EffectiveRules", "Home", "Range", "Sources", "limits_at"]
 
-T = TypeVar("T")
 DEFAULT_POLICY: Final = "lww"
 
 
@@ -127,7 +126,7 @@ class Sources(NamedTuple):
     limit: list[str]
 
 
-class _ByPrefix(Generic[T]):
+class _ByPrefix[T]:
     """Finds the bucket of a stored key, as the data path does."""
 
     def __init__(self, values: Mapping[bytes, T], default: T) -> None:

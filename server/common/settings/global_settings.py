@@ -319,7 +319,7 @@ def taken(path: str, given: object) -> Value:
     kind = _kind_of(path)
     try:
         return kind.take(given)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise ConfigError(f"{path} = {str(given)[:100]!r}: must be {kind.allowed}") from None
 
 

@@ -10,7 +10,7 @@ import errno
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -23,16 +23,14 @@ RETRY_SECONDS: Final = 0.1
 # These mean that the listener itself is unusable; anything else concerns one connection or a passing shortage.
 _FATAL: Final = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK)
 
-_Stream = TypeVar("_Stream", bound=trio.abc.Stream)
 
-
-async def accept(listener: trio.abc.Listener[_Stream]) -> list[_Stream | trio.SocketStream]:
+async def accept[Stream: trio.abc.Stream](listener: trio.abc.Listener[Stream]) -> list[Stream | trio.SocketStream]:
     """Wait for a connection, and return it with those that came with it, AT_ONCE at most.
 
     While the process is out of descriptors or buffers, connections wait in the backlog; that is logged once.
     Raises `OSError` only if the listener is unusable.
     """
-    streams: list[_Stream | trio.SocketStream] = []
+    streams: list[Stream | trio.SocketStream] = []
     logged = False
     while not streams:
         try:
@@ -47,7 +45,7 @@ async def accept(listener: trio.abc.Listener[_Stream]) -> list[_Stream | trio.So
     return [*streams, *backlog(listener, AT_ONCE - 1)]
 
 
-def backlog(listener: trio.abc.Listener[_Stream], count_max: int) -> list[trio.SocketStream]:
+def backlog[Stream: trio.abc.Stream](listener: trio.abc.Listener[Stream], count_max: int) -> list[trio.SocketStream]:
     """Accept up to `count_max` connections that are waiting already, without blocking."""
     streams: list[trio.SocketStream] = []
     if isinstance(listener, trio.SocketListener):

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 __all__ = ["batches_of"]
 
-T = TypeVar("T")
 
-
-def batches_of(items: Iterable[T], bytes_of: Callable[[T], int], bytes_max: int, count_max: int) -> Iterator[list[T]]:
+def batches_of[T](
+    items: Iterable[T], bytes_of: Callable[[T], int], bytes_max: int, count_max: int
+) -> Iterator[list[T]]:
     """Up to `count_max` consecutive items of at most `bytes_max` together. A larger item is a batch of its own."""
     batch, total = list[T](), 0
     for item in items:

@@ -12,7 +12,9 @@ __all__ = ["spawn"]
 Arguments = TypeVarTuple("Arguments")
 
 
-def spawn(nursery: trio.Nursery, function: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
+def spawn[*Arguments](
+    nursery: trio.Nursery, function: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments
+) -> None:
     """`nursery.start_soon`, which does nothing once the nursery has closed.
 
     A node cancels all its parts at once, and they end in any order. The task would have been cancelled too.

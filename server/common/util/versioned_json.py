@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -10,14 +10,12 @@ from everwrite.errors import newer_format
 
 __all__ = ["decode_versioned"]
 
-T = TypeVar("T")
-
 
 class _Versioned(msgspec.Struct):
     version: Annotated[int, msgspec.Meta(ge=1)] = 1
 
 
-def decode_versioned(data: bytes, kind: type[T], version_max: int, where: object) -> T:
+def decode_versioned[T](data: bytes, kind: type[T], version_max: int, where: object) -> T:
     """Decode an object. Raises `FormatError` above `version_max`, whatever its other fields, or `DecodeError`."""
     if (version := msgspec.json.decode(data, type=_Versioned).version) > version_max:
         raise newer_format(where, f"format version {version}")

@@ -149,7 +149,7 @@ class EtcdView:
             if kind == "nodes" and len(place) == 2 and entry.lease:
                 try:
                     finds = msgspec.json.decode(entry.value, type=Finds)
-                except (msgspec.MsgspecError, ValueError):
+                except msgspec.MsgspecError, ValueError:
                     finds = Finds()  # a later release's may say it otherwise
                 found.append(Member(place[0], place[1], entry.lease, finds))
         return tuple(found)

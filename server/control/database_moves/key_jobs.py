@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
@@ -52,7 +52,6 @@ PAGE_KEYS: Final = 5000
 SCRATCH_BYTES: Final = 32 << 20
 KEY_BYTES_MAX: Final = 65536
 
-T = TypeVar("T")
 _DONE: Final = msgspec.msgpack.Decoder(Done)
 
 
@@ -195,6 +194,6 @@ def _keys(store: Database, prefix: bytes, start: bytes) -> Iterator[tuple[bytes,
         start = page[-1][0] + b"\0"
 
 
-def batches(items: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Divide items into batches that are small enough for one request."""
     return batches_of(items, bytes_of, BATCH_BYTES, BATCH_KEYS)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -38,8 +38,6 @@ NEXT_STEP: Final = (
     "start or reconnect a replica that has them, and the repair goes on by itself; if there is none, restore a backup, "
     "or stop the node and save the other keys with `everwrite doctor DIRECTORY --salvage NEW`"
 )
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -173,7 +171,7 @@ def _step(exchange: Generator[Refetch, Message, str], answer: Message) -> Refetc
         return str(end.value)
 
 
-async def _in_thread(repair: TableRepair, step: Callable[[], T]) -> T:
+async def _in_thread[T](repair: TableRepair, step: Callable[[], T]) -> T:
     """Run a step in a thread. A cancellation interrupts it, so that a stopping node does not wait for a scan."""
     results: list[T | EverwriteError] = []
     done = trio.Event()

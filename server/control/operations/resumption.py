@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -20,7 +20,6 @@ RESUME_SECONDS: Final = 5.0
 # An older request may come from a long outage, a rollback or a restored backup, when no operator expects it.
 INTENT_MS_MAX: Final = 3_600_000
 
-K = TypeVar("K", bound=Hashable)
 Place = tuple[str, str]
 
 
@@ -30,7 +29,7 @@ class _Attempt(NamedTuple):
     error: str = ""
 
 
-class Resumption(Generic[K]):
+class Resumption[K: Hashable]:
     """An operation resumes at its coordinator or, while that is down, at the first data node of the same region.
 
     Args:

@@ -127,7 +127,7 @@ class Account:
                 for write in (_written(found.body) if found.kind in (CHANGES, SELECTED) else ())
                 if write.timestamp < end and self._is_new(write.origin, write.timestamp)
             ]
-        except (EverwriteError, IndexError, TypeError, ValueError, struct.error):
+        except EverwriteError, IndexError, TypeError, ValueError, struct.error:
             return  # malformed: the store refuses it
         if found.kind in (CHANGES, SELECTED):
             if missed.phase is Phase.ARRIVING:

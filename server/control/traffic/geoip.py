@@ -90,7 +90,7 @@ class GeoFile:
         def find(address: Address) -> tuple[Any, int]:
             try:
                 found: tuple[Any, int] = reader.get_with_prefix_len(address)
-            except (maxminddb.InvalidDatabaseError, ValueError):
+            except maxminddb.InvalidDatabaseError, ValueError:
                 # Damaged, or of IPv4 alone.
                 return None, 0
             return found

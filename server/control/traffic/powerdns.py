@@ -176,7 +176,7 @@ async def serve_unix(listener: trio.SocketListener, answer: Callable[[bytes], by
                     if len(held) > LINE_BYTES_MAX:
                         logger.warning("an unterminated request on the PowerDNS socket [event=query_failed]")
                         return
-        except (trio.BrokenResourceError, OSError):
+        except trio.BrokenResourceError, OSError:
             return
 
     path = listener.socket.getsockname()

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
@@ -28,8 +28,6 @@ from everwrite.server.replication.protocol.wire.messages import Seal, Tenure, Te
 __all__ = ["ENDLESS", "Ledger", "Writes", "cut_and_held_position", "majority_position", "write_ranges"]
 
 ENDLESS: Final = (1 << 64) - 1  # above every timestamp
-
-_Value = TypeVar("_Value", int, Tenure)
 
 
 class Writes(NamedTuple):
@@ -256,7 +254,7 @@ def cut_and_held_position(members: Iterable[str], leader: str, reported: Mapping
     return maybe_committed, held
 
 
-def _raise_to(values: dict[_Value, int], value: _Value, partitions: int) -> int:
+def _raise_to[Value: (int, Tenure)](values: dict[Value, int], value: Value, partitions: int) -> int:
     """Assign `value` to those of `partitions` that have a lower one or none, and return them. Masks stay disjoint."""
     for other, mask in list(values.items()):
         if other >= value:

@@ -195,7 +195,7 @@ class VoidWrites:
         """The keys with one of `writes` in a table file; None if the retained log cannot tell."""
         try:
             return self._logged(writes, bits, flushed=True)
-        except (StorageError, LogCutError):
+        except StorageError, LogCutError:
             return None
 
     def _logged(self, writes: Writes, bits: int, *, flushed: bool) -> _Written:

@@ -10,14 +10,12 @@ import math
 from collections.abc import Hashable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from everwrite.crdt.tokens import lack_of
 from everwrite.server.common.util.deadlines import Deadlines
 
 __all__ = ["Awaited", "PositionWaits"]
-
-Name = TypeVar("Name", bound=Hashable)
 
 
 class Awaited(NamedTuple):
@@ -27,12 +25,12 @@ class Awaited(NamedTuple):
     replica: int
 
 
-class _Wait(Generic[Name]):
+class _Wait[Name: Hashable]:
     def __init__(self, name: Name, number: int, positions: Mapping[int, int]) -> None:
         self.name, self.number, self.positions = name, number, positions
 
 
-class PositionWaits(Generic[Name]):
+class PositionWaits[Name: Hashable]:
     """Waits whose positions aren't reached, by name. Times are seconds of the caller's clock.
 
     Invariant: each is in the heap of one origin that its positions name. While that one's log isn't here far enough

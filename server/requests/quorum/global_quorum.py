@@ -603,7 +603,7 @@ class GlobalQuorum:
         return msgspec.msgpack.encode(StatesReply(states, transactions))
 
 
-async def _each(keys: Sequence[bytes], action: Callable[[bytes], Awaitable[T]]) -> dict[bytes, T]:
+async def _each[T](keys: Sequence[bytes], action: Callable[[bytes], Awaitable[T]]) -> dict[bytes, T]:
     """Do something about several keys at once; the results. Raises the first error once all are over."""
     done: dict[bytes, T] = {}
     errors: list[EverwriteError] = []

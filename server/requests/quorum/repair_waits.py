@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
@@ -13,10 +12,8 @@ from everwrite.storage.checked_table import is_damage
 
 __all__ = ["once_repaired", "read_repaired"]
 
-T = TypeVar("T")
 
-
-async def once_repaired(step: Callable[[], Awaitable[T]], deadline: float, *, wrote: bool = False) -> T:
+async def once_repaired[T](step: Callable[[], Awaitable[T]], deadline: float, *, wrote: bool = False) -> T:
     """Repeat an idempotent step while it meets a damaged table.
 
     Near the deadline (trio time) it raises `Recovering`, or `WriteTimeout` if the request `wrote` before this step.
@@ -35,7 +32,7 @@ async def once_repaired(step: Callable[[], Awaitable[T]], deadline: float, *, wr
         await trio.sleep(RETRY_SECONDS)
 
 
-async def read_repaired(read: Callable[[], T], deadline: float, *, wrote: bool = False) -> T:
+async def read_repaired[T](read: Callable[[], T], deadline: float, *, wrote: bool = False) -> T:
     """As `once_repaired`, for a synchronous read of the store."""
 
     async def step() -> T:

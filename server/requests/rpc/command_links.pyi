@@ -1,5 +1,5 @@
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias, final
+from typing import Any, Protocol, final
 
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.wire.messages import Forward
@@ -7,8 +7,8 @@ from everwrite.server.requests.reactor.frontend import Frontend
 
 __all__ = ["BatchSender", "CommandLinks"]
 
-_Effect: TypeAlias = ForwardReceived | ForwardAnswered | ForwardLost
-_Target: TypeAlias = Callable[[bytes, bool, str, int], object] | tuple[int, int]
+type _Effect = ForwardReceived | ForwardAnswered | ForwardLost
+type _Target = Callable[[bytes, bool, str, int], object] | tuple[int, int]
 
 class _Carrier(Protocol):
     @property

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -148,11 +148,7 @@ class _AboutKey(Protocol):
     def passed_on(self) -> bool: ...
 
 
-Asked = TypeVar("Asked", bound=_AboutKey)
-Told = TypeVar("Told")
-
-
-class RegionCalls(Generic[Asked, Told]):
+class RegionCalls[Asked: _AboutKey, Told]:
     """See the module. `kind` is that of the `Forward`, `asked` and `told` are the types that it carries.
 
     `serves` tells whether this node answers for a key. `carry_out` does here what is asked; `learn` takes what another

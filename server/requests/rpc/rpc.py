@@ -9,7 +9,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -42,8 +42,6 @@ RETRY_SECONDS: Final = 0.02
 # How often a retried read checks that the node that it waits for is still a candidate.
 RECHECK_SECONDS: Final = 0.1
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
@@ -64,7 +62,7 @@ Server = Callable[[bytes, float], Awaitable[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
-class Request(Generic[T]):
+class Request[T]:
     """A payload for any number of nodes. Each call may take at most `seconds_max`.
 
     `accept` gets each decoded answer and the seconds that are left. An answer for which either raises `EverwriteError`
@@ -88,13 +86,13 @@ class Request(Generic[T]):
             answer = self.decode(outcome.data)
             if self.accept is not None:
                 await self.accept(answer, deadline - trio.current_time())
-        except (EverwriteError, msgspec.MsgspecError):
+        except EverwriteError, msgspec.MsgspecError:
             return Outcome(None)
         return answer
 
 
 @dataclass(slots=True)
-class Replies(Generic[T]):
+class Replies[T]:
     """The state of a request by node, in order of arrival. `failures` has the latest failure of each node."""
 
     answers: dict[str, T] = field(default_factory=dict)
@@ -136,7 +134,7 @@ class Strategy(Protocol):
         ...
 
 
-async def call_peers(
+async def call_peers[T](
     send: Callable[[str, float], Awaitable[T | Outcome]], strategy: Strategy, deadline: float = math.inf
 ) -> Replies[T]:
     """Call nodes through `send(node, seconds)` until the strategy finishes or the deadline (trio time) passes.

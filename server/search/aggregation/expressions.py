@@ -46,7 +46,7 @@ def _numeric(function: Callable[..., float]) -> Callable[..., float | None]:
             raise CommandError("ERR an expression does arithmetic on a value that is not a number")
         try:
             return float(function(*numbers))
-        except (ArithmeticError, ValueError):
+        except ArithmeticError, ValueError:
             return math.nan
 
     return apply
@@ -93,7 +93,7 @@ def _rounding(seconds: int) -> Callable[..., float | None]:
 def _utc(value: Any) -> time.struct_time | None:
     try:
         return None if (seconds := as_number(value)) is None else time.gmtime(seconds)
-    except (OSError, OverflowError, ValueError):
+    except OSError, OverflowError, ValueError:
         return None
 
 
@@ -122,7 +122,7 @@ def _parse_time(text: Any, form: Any) -> float | None:
     directives = re.sub("%.", lambda found: _SHORTHANDS.get(found[0], found[0]), _time_format(form))
     try:
         date = time.strptime(text[:TIME_FORMAT_BYTES_MAX].decode(), directives) if isinstance(text, bytes) else None
-    except (ValueError, re.error):
+    except ValueError, re.error:
         return None
     return None if date is None else float(calendar.timegm(date) - (date.tm_gmtoff or 0))
 
@@ -134,7 +134,7 @@ def _geo_distance(*values: Any) -> float | None:
     try:
         texts = b",".join(map(as_text, values)).replace(b",", b" ").split(None, 4)
         one, other = point_in(b" ".join(texts[:2])), point_in(b" ".join(texts[2:]))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise CommandError("ERR geodistance needs two points, each 'longitude,latitude' or two numbers") from None
     return round(float(meters_between(np.array(one), other.real, other.imag)), 2)
 

@@ -131,7 +131,7 @@ class Index:
             for each, raw in zip(self.fields.values(), values, strict=True):
                 if raw is not None:
                     each.parse(raw)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return False
         return True
 

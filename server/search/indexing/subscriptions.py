@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
-from typing import Generic, TypeVar
 
 __all__ = ["Subscriptions"]
 
-T = TypeVar("T", bound=Hashable)
 
-
-class Subscriptions(Generic[T]):
+class Subscriptions[T: Hashable]:
     """Subscribers by the prefixes of stored keys. It is false without any."""
 
     def __init__(self) -> None:

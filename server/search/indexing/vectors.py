@@ -158,7 +158,7 @@ class _Graph:
     def restore(self, head: list[Any], records: Records) -> Steps[None]:
         """The inverse of `export`, whose first record is `head`."""
         hnsw = self._hnsw
-        owners, levels, offsets = map(np.frombuffer, head[2:], (np.int64, np.int32, np.uint64))
+        owners, levels, offsets = map(np.frombuffer, head[2:], (np.int64, np.int32, np.uint64), strict=True)
         links, filled = np.empty(int(offsets[-1]), np.int32), 0
         while filled < len(links):
             some = np.frombuffer(next(records), np.int32)

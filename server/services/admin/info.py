@@ -51,7 +51,7 @@ def _resident_bytes() -> int:
     """Resident memory of this process; its peak where the system doesn't tell the current value."""
     try:
         pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return _peak_bytes()
     return pages * resource.getpagesize()
 

@@ -73,7 +73,7 @@ class Nodes:
         return _decoded(msgspec.msgpack.decode, self.fetch(method, f"/v1/backup/{path}?{query}", None), reply)
 
 
-def _decoded(decode: Callable[..., Any], data: bytes, kind: type[T]) -> T:
+def _decoded[T](decode: Callable[..., Any], data: bytes, kind: type[T]) -> T:
     try:
         reply: T = decode(data, type=kind)
     except msgspec.DecodeError as error:

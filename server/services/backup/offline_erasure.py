@@ -90,7 +90,7 @@ def _shred(store: Database, chosen: Callable[[bytes], bool]) -> None:
 def _forget_missed(file: RingFile, chosen: Callable[[bytes], bool]) -> None:
     try:
         found = msgspec.msgpack.decode(file.load() or b"\x90", type=list[Missed])
-    except (CorruptionError, msgspec.DecodeError):
+    except CorruptionError, msgspec.DecodeError:
         file.remove()  # of a release that wrote no header
         return
     if any(chosen(write.key) for each in found for write in each.writes):

@@ -335,7 +335,7 @@ class Restore:
             self.started = download.resumable = True
             try:
                 self._write(image, writer, capacity, target)
-            except (KeyboardInterrupt, EverwriteError):
+            except KeyboardInterrupt, EverwriteError:
                 new = set[Order]()
                 with suppress(EverwriteError):  # the first failure is the one to report
                     new = {*erasures_of(nodes)} - orders

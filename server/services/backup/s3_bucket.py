@@ -152,7 +152,7 @@ class S3Bucket:
         )
 
 
-def _unless_missing(request: Callable[[], T]) -> T | None:
+def _unless_missing[T](request: Callable[[], T]) -> T | None:
     try:
         return request()
     except FileNotFoundError as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import aclosing
-from typing import Final, TypeVar
+from typing import Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -26,8 +26,6 @@ __all__ = [
 ]
 
 BODY_BYTES_MAX: Final = 64 << 10
-
-T = TypeVar("T")
 
 
 def json_response(content: object, status: int = 200) -> Response:
@@ -54,7 +52,7 @@ def response_of(reply: Reply) -> Response:
     return response
 
 
-async def json_body(request: Request, kind: type[T], example: str) -> T:
+async def json_body[T](request: Request, kind: type[T], example: str) -> T:
     """The small JSON body of a request as `kind`. Raises an error that shows the `example`."""
     return decode_json(await small_body(request), kind, example)
 

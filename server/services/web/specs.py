@@ -109,7 +109,7 @@ def raw(value: Binary) -> bytes:
     return value.encode() if isinstance(value, str) else value.base64
 
 
-def decode_json(body: bytes, kind: type[T], example: str = "") -> T:
+def decode_json[T](body: bytes, kind: type[T], example: str = "") -> T:
     """A request body as `kind`; an empty one counts as `{}`. Raises `ApiError`."""
     try:
         return msgspec.json.decode(body or b"{}", type=kind)

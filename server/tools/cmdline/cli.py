@@ -20,7 +20,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
@@ -85,8 +85,6 @@ COMMANDS = {
     "why": "conflicts:why",
 }
 
-Command = TypeVar("Command", bound=Callable[..., Any])
-
 
 def main() -> NoReturn:
     """Run the command line; ends the process with a status as the module's docstring says."""
@@ -103,7 +101,7 @@ def main() -> NoReturn:
         error.show(shown)
         click.echo(escape_lines(shown.getvalue()), nl=False, err=True)
         status = EXIT_USAGE
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         status = EXIT_INTERRUPTED
     except BrokenPipeError:
         # The reader of our output has gone, as `head` does. Python would complain once more at exit.
@@ -446,7 +444,7 @@ def doctor(ctx: click.Context, path: Path, to: Path | None, output: str) -> None
 # ---- lab ----
 
 
-def data_option(command: Command) -> Command:
+def data_option[Command: Callable[..., Any]](command: Command) -> Command:
     """The lab's folder. The group has it too, so that it may stand before the command's name."""
     return click.option(
         "--data",

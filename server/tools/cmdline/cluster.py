@@ -7,7 +7,7 @@ import math
 import shlex
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 __all__ = ["cluster"]
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 NODE = "NODE=ADDRESS[,SETTING=VALUE]"
 
@@ -37,7 +36,7 @@ def cluster() -> None:
     """
 
 
-def _file_options(command: Command) -> Command:
+def _file_options[Command: Callable[..., Any]](command: Command) -> Command:
     directory = click.option(
         "--directory", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
         help="The cluster directory.  [default: the cluster's name, beside FILE]",
@@ -203,7 +202,7 @@ def _value(key: str, text: str) -> Any:
         return text.split("+")
     try:
         value = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     is_number = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
     return value if is_number and key != "rack" else text

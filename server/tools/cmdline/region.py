@@ -99,7 +99,7 @@ def _when_cut_short(truth: str) -> Iterator[None]:
     """Say how things stand when somebody interrupts the command, or the node gives no answer."""
     try:
         yield
-    except (KeyboardInterrupt, UnreachableError):
+    except KeyboardInterrupt, UnreachableError:
         click.echo(truth, err=True)
         raise
 
@@ -287,7 +287,7 @@ def _user() -> str:
     """Who calls, as the system knows him."""
     try:
         return getpass.getuser()[:100]
-    except (KeyError, OSError):  # one without a name
+    except KeyError, OSError:  # one without a name
         return "somebody"
 
 

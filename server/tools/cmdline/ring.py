@@ -192,7 +192,7 @@ def _next_ring(address: str, epoch: int) -> Any:
         time.sleep(LOOK_SECONDS)
         try:
             found = call_node(address, "GET", "/v1/ring")
-        except (UnreachableError, ServerError):
+        except UnreachableError, ServerError:
             if time.monotonic() > deadline:
                 raise
             continue

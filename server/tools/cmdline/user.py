@@ -7,7 +7,7 @@ import os
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import click
 
@@ -19,7 +19,6 @@ from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_li
 
 __all__ = ["user"]
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 # The client keeps trying an unreachable node for the whole timeout of a call, so the first call gets a short one.
 LOGIN_SECONDS = 3.0
@@ -39,7 +38,7 @@ class _RedisAddress(NodeAddress):
     tls_scheme = "rediss://"
 
 
-def _options(command: Command) -> Command:
+def _options[Command: Callable[..., Any]](command: Command) -> Command:
     return click.option(
         "--node", "address", type=_EitherAddress(), metavar="HOST:PORT", default="127.0.0.1:7379", show_default=True,
         help="HTTP address of any node, or its http:// or https:// URL. Its Redis address works too.",

@@ -54,7 +54,7 @@ class LabLink:
                 return None
             async with async_client(httpx2.Timeout(GET_SECONDS)) as client:
                 response = await client.get(f"http://127.0.0.1:{nodes[0].http_port}{target}", headers=headers)
-        except (EverwriteError, httpx2.HTTPError, httpx2.InvalidURL):
+        except EverwriteError, httpx2.HTTPError, httpx2.InvalidURL:
             return None
         return response.json() if response.status_code == 200 else None
 

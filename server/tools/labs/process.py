@@ -120,5 +120,5 @@ async def get_json(port: int, path: str, *, timeout_seconds: float = 2.0) -> tup
     """GET a JSON document from a node on loopback: status and document. None when there is no such answer."""
     try:
         return await http_client.get_json(("127.0.0.1", port), path, timeout_seconds)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -125,7 +125,7 @@ class Primaries:
             try:
                 with suppress(ConnectionLostError):
                     return _ranges(node.call(b"CLUSTER", b"SLOTS"), address[0])
-            except (ValueError, TypeError, LookupError, AttributeError):
+            except ValueError, TypeError, LookupError, AttributeError:
                 raise ProtocolError(f"{node.endpoint}: the reply to CLUSTER SLOTS is malformed") from None
             finally:
                 node.close()

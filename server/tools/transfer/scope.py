@@ -64,7 +64,7 @@ def own_slots(server: Connection) -> frozenset[int] | None:
                     slots.discard(int(first[1:]))
                 else:
                     slots.update(range(int(first), min(int(last or first) + 1, SLOTS)))
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise ServerError(f"{server.endpoint}: the reply to CLUSTER NODES is malformed") from None
     return None if len(slots) == SLOTS else frozenset(slots)
 

@@ -212,6 +212,6 @@ def refusal(client: everwrite.Client, level: str) -> everwrite.Unavailable:
             client.put(b"refused", b"", consistency=level)
         except everwrite.Unavailable as error:
             return error
-        except (everwrite.WriteTimeout, everwrite.ReadTimeout):
+        except everwrite.WriteTimeout, everwrite.ReadTimeout:
             continue
         raise AssertionError(f"a write at {level} was acknowledged")

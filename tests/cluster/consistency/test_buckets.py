@@ -36,7 +36,7 @@ def test_the_level_of_a_bucket_counts_in_every_protocol(tmp_path: Path) -> None:
                     python.put(b"all:k", b"2")
                 except everwrite.Unavailable as error:
                     return error
-                except (everwrite.WriteTimeout, everwrite.ReadTimeout):
+                except everwrite.WriteTimeout, everwrite.ReadTimeout:
                     return None
                 raise AssertionError("a write was acknowledged by a node that is gone")
 

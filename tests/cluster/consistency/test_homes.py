@@ -48,7 +48,7 @@ def _done(region: Region, *words: str, node: int = 0) -> bool:
     with closing(region.nodes[node].client()) as client:
         try:
             return bool(client.execute_command(*words))
-        except (redis.ResponseError, redis.BusyLoadingError):
+        except redis.ResponseError, redis.BusyLoadingError:
             return False
 
 

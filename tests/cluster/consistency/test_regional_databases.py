@@ -309,7 +309,7 @@ def test_no_acknowledged_write_is_hidden_by_a_change_of_scope(lab: Lab, connect:
         while not stop.is_set():
             try:
                 writer.set("key", 1)
-            except (redis.ConnectionError, redis.ResponseError):
+            except redis.ConnectionError, redis.ResponseError:
                 continue
             assert writer.delete("key") == 1
             stop.wait(0.005)

@@ -94,7 +94,7 @@ def answers_until_closed(port: int, payload: bytes, *, finish: bool = False) -> 
                     connection.shutdown(socket.SHUT_WR)
             while received := connection.recv(1 << 16):
                 answers += received
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             pass  # closed while we still sent
         return bytes(answers)
 
@@ -212,7 +212,7 @@ def over_tls(node: Node, context: ssl.SSLContext, payload: bytes) -> bytes:
                 connection.sendall(payload)
                 while data := connection.recv(1 << 16):
                     received += data
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             pass
     return bytes(received)
 

@@ -356,7 +356,7 @@ def test_damaged_questions_are_answered_or_refused(index: int, data: st.DataObje
     held = store.digest()
     try:
         Responder(store).receive(message)
-    except (ProtocolError, FormatError, TooLargeError, ClockDriftError):
+    except ProtocolError, FormatError, TooLargeError, ClockDriftError:
         assert store.digest() == held
     assert store.digest_leaves() == rebuild(store)
 
@@ -372,7 +372,7 @@ def test_damaged_answers_are_taken_or_refused(index: int, data: st.DataObject) -
         for answer in (*ANSWERS[:1], damaged(ANSWERS[index], data)):
             if asking.receive(answer) is None:
                 break
-    except (ProtocolError, FormatError, TooLargeError, ClockDriftError):
+    except ProtocolError, FormatError, TooLargeError, ClockDriftError:
         pass
     assert one.digest_leaves() == rebuild(one)
     assert one[b"k"] == b"v"

@@ -51,7 +51,7 @@ def check(data):
         kind, spans, count, body, resync, index = unpack_as(data, tuple[int, list, int, bytes, int, int])
         batch = encode_batch(kind, spans, count, body, resync=resync, index=index, compress=False)
         decode_batch(batch)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return
     files = MemoryFiles()
     with open_store(3, now_ms=NOW_MS + 2, files=files) as store:

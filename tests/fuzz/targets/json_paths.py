@@ -35,7 +35,7 @@ def check(data):
     path = data.decode(errors="replace")
     try:
         compile_path(path)
-    except (JsonError, TooLargeError):
+    except JsonError, TooLargeError:
         return False
     with open_store(1) as store, open_store(2) as replica:
         document = store.json(KEY)

@@ -25,13 +25,13 @@ def _with_floats(text):
 def check(data):
     try:
         value = parse_json(data)
-    except (JsonError, TooLargeError):
+    except JsonError, TooLargeError:
         return False
     assert value == json.loads(data) == parse_json(dump_json(value))
     with open_store(1) as store, open_store(2) as replica:
         try:
             store.json(KEY).set("$", value)
-        except (JsonError, TooLargeError):
+        except JsonError, TooLargeError:
             assert store.key_count() == 0
             return False
         send_changes(store, replica)

@@ -34,7 +34,7 @@ def check(data):
     writer.close()
     try:
         store = open_store(3, now_ms=NOW_MS + 1, files=files)
-    except (CorruptionError, FormatError):
+    except CorruptionError, FormatError:
         return False
     with suppress(EverwriteError), store:
         recovered = store.verify().ok and store.key_count() > 0

@@ -40,7 +40,7 @@ class Shadow:
                         f"the stream has missed a change of {key}: {scanned[key]}"
                     )
                 self.keys, self.is_complete = scanned, True
-        except (ClosedError, CorruptionError, StorageError):
+        except ClosedError, CorruptionError, StorageError:
             self.keys, self.is_complete = {}, False
 
     def scan(self, known):

@@ -47,7 +47,7 @@ class Request(NamedTuple):
         return replies[-1] if self.pipeline[-1][0] in ("EXEC", "EVAL") else replies
 
 
-Operation = Generator[Request, list[Any], None]
+Operation = Generator[Request, list[Any]]
 
 
 class Workload(ABC):

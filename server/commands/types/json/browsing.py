@@ -26,7 +26,7 @@ def browse(reader: PageReader, position: bytes) -> Page:
     """The page at a position, which is the path of a value and its first member, item or byte. Raises `ConfigError`."""
     try:
         path, first = msgspec.json.decode(position or b"[[],null]", type=tuple[_Path, str | _Index | None])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise ConfigError("the cursor is not one of this key") from None
     start = first if isinstance(first, int) else 0
     with Documents(reader.store) as documents:

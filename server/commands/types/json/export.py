@@ -59,7 +59,7 @@ def changes_to(key: bytes, path: bytes, text: bytes, ask: Ask) -> list[Command] 
     [reply] = ask([(b"JSON.GET", key, path)])
     try:
         found = parse_json(reply, any_size=True) if isinstance(reply, bytes) else None
-    except (EverwriteError, ValueError):  # the reply is nested one level deeper than the document may be
+    except EverwriteError, ValueError:  # the reply is nested one level deeper than the document may be
         return None
     if not (isinstance(found, list) and len(found) == 1 and isinstance(found[0], list)):
         return None

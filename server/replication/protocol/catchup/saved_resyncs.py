@@ -68,7 +68,7 @@ class SavedResyncs:
             if self.file is not None and (data := self.file.load()):
                 self._saved = msgspec.msgpack.decode(data, type=dict[str, bytes])
                 self.waiting = {peer: ResyncCursor.decode(each) for peer, each in self._saved.items()}
-        except (StorageError, FormatError, msgspec.DecodeError, ValueError):
+        except StorageError, FormatError, msgspec.DecodeError, ValueError:
             # The resyncs only start again.
             self._saved, self.is_stale = {}, True
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Annotated, Final, Generic, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -14,14 +14,13 @@ from everwrite.server.services.web.specs import LIMIT, LIMIT_DEFAULT, LIMIT_MAX,
 
 __all__ = ["OPERATIONS", "Page", "Score", "score_of"]
 
-T = TypeVar("T")
 _SOME: Final = msgspec.Meta(min_length=1, max_length=LIMIT_MAX)
 # JSON has no infinities.
 Score = float | Literal["inf", "-inf"]
 Side = Literal["left", "right"]
 
 
-class Page(msgspec.Struct, Generic[T]):
+class Page[T](msgspec.Struct):
     """Some items. Pass `cursor` to get the next ones, until it is null; a page may be empty before that."""
 
     items: list[T]
@@ -178,7 +177,7 @@ def _scan(call: Call, name: bytes) -> tuple[bytes, ...]:
     return name, call.key, call.query.get("cursor", b"0"), b"COUNT", b"%d" % call.query.get("limit", LIMIT_DEFAULT)
 
 
-def _scanned(items: list[T], cursor: bytes) -> Page[T]:
+def _scanned[T](items: list[T], cursor: bytes) -> Page[T]:
     return Page(items, None if cursor == b"0" else cursor.decode())
 
 
@@ -186,7 +185,7 @@ def _window(call: Call) -> tuple[int, int]:
     return int(call.query.get("cursor", 0)), call.query.get("limit", LIMIT_DEFAULT)
 
 
-def _windowed(items: list[T], offset: int, limit: int) -> Page[T]:
+def _windowed[T](items: list[T], offset: int, limit: int) -> Page[T]:
     """The page of a reply that has one item more than `limit` unless it is the last."""
     return Page(items[:limit], str(offset + limit) if len(items) > limit else None)
 

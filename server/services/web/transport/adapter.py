@@ -165,7 +165,7 @@ class HttpServer:
             with place.scope:
                 self.places.enter(place)
                 await connection.run()
-        except (trio.BrokenResourceError, trio.ClosedResourceError, ClientDisconnected):
+        except trio.BrokenResourceError, trio.ClosedResourceError, ClientDisconnected:
             pass
         except Exception:
             logger.exception("an HTTP connection failed and was closed")

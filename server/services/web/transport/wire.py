@@ -73,7 +73,7 @@ class Wire:
             return 0
         try:
             data = bytes(await self._stream.receive_some(READ_BYTES))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             data = b""
         self._take(data)
         return len(data)
@@ -151,7 +151,7 @@ class Wire:
         try:
             with trio.fail_after(self._limits.write_seconds):
                 await self._stream.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             raise ClientDisconnected("the client closed the connection") from None
         except trio.TooSlowError:
             raise ClientDisconnected(f"the client took no data for {self._limits.write_seconds} s") from None

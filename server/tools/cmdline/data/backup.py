@@ -463,7 +463,7 @@ def restore(
             operation = RestoreRegistration(redis, path, job, reporter.progress, reporter.warning, tls=tls)
             with closing(operation), downloading(repository, scratch, kept) as download:
                 result = job.run(download, nodes, target, client_of, operation)
-        except (KeyboardInterrupt, EverwriteError):
+        except KeyboardInterrupt, EverwriteError:
             if job.started:
                 mode = "keep" if existing == "refuse" else existing
                 options = "--before-flush" if scope.spares or scope.flushed_in else f"--at {at_ms}"

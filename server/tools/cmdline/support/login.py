@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 __all__ = ["LOGIN_HINT", "Login", "current_login", "login_options"]
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 LOGIN_HINT: Final = f"check --user, and the password in --password-file or {PASSWORD_VARIABLE}"
 _KEY: Final = "everwrite.login"
@@ -87,7 +86,7 @@ def current_login() -> Login:
     return login
 
 
-def login_options(command: Command) -> Command:
+def login_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options behind `current_login`. The command's function does not receive them."""
     file: dict[str, Any] = {"type": click.Path(path_type=Path), "metavar": "FILE"}
     # The TLS options have no variables: EVERWRITE_TLS_* name a node's own files.

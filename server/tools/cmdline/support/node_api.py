@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import click
 
@@ -40,7 +40,6 @@ __all__ = [
     "tls_prefix",
 ]
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 TIMEOUT_SECONDS = 30.0
 REDIS_SECONDS = 15.0
@@ -66,7 +65,7 @@ class NodeAddress(click.types.StringParamType):
         return self.tls_scheme + address if lower.startswith(self.tls_scheme) else address
 
 
-def node_option(command: Command) -> Command:
+def node_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Add `--node`, which the command receives as `address`, and the login options."""
     return click.option(
         "--node", "address", type=NodeAddress(), metavar="HOST:PORT", default="127.0.0.1:7380", show_default=True,
@@ -183,7 +182,7 @@ def _refusal(address: str, node: Endpoint, status: int, content: bytes) -> Everw
     try:
         error = json.loads(content)["error"]
         message, code = error["message"], str(error.get("code", "ERR"))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return _foreign_answer(address, status, content)
     if status == 403:
         return AuthenticationError(f"{address}: permission denied: {escape(str(message))}")

@@ -232,7 +232,7 @@ def find_servers(address: str) -> tuple[Any, list[Server], list[str]]:
     for node in ring["nodes"]:
         try:
             servers.append(_server(node, told[node["name"]]))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             lacking.append(node["name"])
     if not servers:
         raise ServerError(f"{address}: no node of region {ring['region']} has reported its client address yet")

@@ -194,7 +194,7 @@ class Follower:
                     size = len(pack(tuple(words)))
                     self._parsed += size
                     commands.append(_Command((words[0].upper(), *words[1:]), self._parsed, size, chunk[0]))
-            except (hiredis.ProtocolError, TypeError, AttributeError, IndexError):
+            except hiredis.ProtocolError, TypeError, AttributeError, IndexError:
                 raise ProtocolError(f"the source's replication stream is malformed at offset {self._parsed}") from None
         return commands
 

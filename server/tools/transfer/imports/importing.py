@@ -505,7 +505,7 @@ class _ServerImport:
         self._report.begin("downloading")
         try:
             link.download(file)
-        except (ConnectionLostError, ProtocolError):
+        except ConnectionLostError, ProtocolError:
             if self._source.connection.info(b"persistence").get("rdb_last_bgsave_status") != "err":
                 raise
             self._report.warn(f"the source cannot save a snapshot; {_SCANNING_INSTEAD}")

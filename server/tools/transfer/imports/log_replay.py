@@ -54,7 +54,7 @@ class LogReplay:
         for words in commands:
             try:
                 self._add(words)
-            except (IndexError, ValueError, StopIteration):
+            except IndexError, ValueError, StopIteration:
                 raise RdbError(f"a command {_name(words)} has malformed arguments") from None
         self._send()
 

@@ -240,7 +240,7 @@ def test_memory_of_all_requests_is_bounded(tmp_path: Path) -> None:
             for peer in peers:
                 try:
                     peer.sock.send(b"x" * 65536)
-                except (BlockingIOError, ConnectionError):
+                except BlockingIOError, ConnectionError:
                     refused += 1
             host.frontend.tick()
             assert host.frontend.statistics()["buffer_bytes"] < 12 * MIB
