@@ -360,6 +360,8 @@ def test_an_eviction_waits_for_the_device_only_under_a_large_debt(tmp_path, valu
         limit = frontend.evictor.pools()[None][0]
         frontend.evictor.configure((limit, "allkeys-lru"), {})
         disk.evict()
+        # Or else the new key, which is in memory, would be as likely a victim as the others.
+        node.store.set_time(node.store.now_ms() + 60_000)
         assert node.run([["set", "new", bytes(value_bytes)]]) == [b"+OK\r\n"]
         trio.run(serve_until, node, lambda: frontend.evictor.pools()[None][0] <= limit)
         assert bool(disk.stalls) == stalls
