@@ -71,13 +71,11 @@ class OrderSteward:
         """Apply the settings."""
         self._ordering = ordering_in(settings, self._default)
         self.review()
+        self._homes.refresh()
 
     def review(self) -> None:
-        """Turn ordering on or off, after a change of the regions or of the cluster version."""
-        ordering = self._ordering if self._broadcast.regions() and self._may_order() else UNORDERED
-        if ordering != self._table.ordering:
-            self._table.ordering = ordering
-            self._homes.refresh()
+        """Turn ordering on or off, after a change of the regions or the version. It applies before the next move."""
+        self._table.ordering = self._ordering if self._broadcast.regions() and self._may_order() else UNORDERED
 
     async def run(self) -> None:
         """Act, until cancelled."""
@@ -85,6 +83,8 @@ class OrderSteward:
             nursery.start_soon(self._count)
             while True:
                 self.review()
+                if self._table.ordering != self._table.order_rows.ordering:
+                    self._homes.refresh()
                 await self._attempt(self._place)
                 await (next_beat(VACANT_SECONDS) if self._vacant_since else next_poll(LOOK_SECONDS))
 

@@ -132,7 +132,6 @@ class Regions:
         configuration.followers.append(self.orders.follow)
         replicator.version.watchers.append(self.orders.review)
         routing.coordination.ring_watchers.append(lambda _moved: self.orders.review())
-        membership.residency.followers.append(self.homes.refresh)
         scopes = ScopeChanges(store, configuration, self.databases, place, living, transport.local_write)
         configuration.before_change.extend([self._check_settings, scopes.prepare, self._move_databases])
         drain_end = DrainEnd(
