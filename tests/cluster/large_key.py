@@ -20,7 +20,7 @@ import redis
 from tests.cluster.processes import HOST, Background, Node, Region, http_get
 
 OPERATIONS = ("resync", "backup", "restore", "table repair", "new region", "new node")
-OPTIONS = ("--memtable-bytes=32MiB", "--block-cache-bytes=32MiB", "--partitions=16")
+OPTIONS = ("--ordering=local", "--memtable-bytes=32MiB", "--block-cache-bytes=32MiB", "--partitions=16")
 KEY = "events"
 PIPELINE_BYTES = 1 << 20
 TIMEOUT_SECONDS = 3600.0

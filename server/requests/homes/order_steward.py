@@ -1,7 +1,7 @@
 """Places the homes of ordered commands: it fills vacant rows, follows the use, and moves them for drains and operators.
 
-The first living data node of each region acts. Regions that compete for a row make ordinary concurrent moves, which is
-safe because each reaches all regions that have ever run.
+The first living data node of each region acts. Regions that compete for a row without a region make ordinary concurrent
+moves, which is safe because each reaches all regions that have ever run.
 """
 
 from __future__ import annotations
@@ -145,31 +145,42 @@ class OrderSteward:
         return region not in self._table.drained() and self._table.order_rows.may_store(region, keys_prefix(prefix))
 
     async def _place(self) -> None:
-        regions, now = self._broadcast.regions(), trio.current_time()
         if crossed := self._frontend.levels.crossed:
             self._frontend.levels.crossed = 0
             await self._unite([number for number in range(DATABASES) if crossed >> number & 1])
-        rows = self._table.order_moves()
-        # Its region was expelled, or belongs to the cluster of a restored backup.
-        orphans = [each.prefix for each in rows if each.region and each.region not in (self._region, *regions)]
-        vacant = [*vacancies(self._table.order_rows), *orphans] if self._table.ordering.is_used else []
-        vacant = [each for each in vacant if self._may_serve(self._region, each)] if self._is_first() else []
-        if not all(regions[each] for each in regions.keys() & {*self._met()}):
-            vacant = []
-        self._vacant_since = {each: self._vacant_since.get(each, now) for each in vacant}
+        claims, now = self._claims(), trio.current_time()
+        self._vacant_since = {each: self._vacant_since.get(each, now) for each in claims}
         if not (self._is_first() and self._table.confirmed) or self._frontend.loading:
             return
-        if vacant:
-            turns = [each for each in sorted(self._homes.reachable()) if self._may_serve(each, vacant[0])]
-            if (
-                now
-                >= self._vacant_since[vacant[0]] + (turns.index(self._region) + (vacant[0] in orphans)) * TURN_SECONDS
-            ):
-                await self._move(vacant[0], self._region, "they had none", force=True)
-        elif rows and not regions:
-            await self._mover.move_order(rows[0].prefix, None, force=True)
+        for prefix in claims:
+            turns = [each for each in sorted(self._homes.reachable()) if self._may_serve(each, prefix)]
+            # A row whose region seems to be gone gets one more turn, in which this node may learn of that region.
+            turn = turns.index(self._region) + bool(self._table.newest(prefix).region)
+            if now >= self._vacant_since[prefix] + turn * TURN_SECONDS:
+                await self._move(prefix, self._region, "they had none", force=True)
+        if not self._broadcast.regions():
+            for row in self._table.order_moves():
+                await self._mover.move_order(row.prefix, None, force=True)
         elif (stand_in := self._table.drained().get(self._region)) is not None:
             await self.leave(self._region, stand_in)
+        else:
+            await self._pass_on_excluded()
+
+    def _claims(self) -> list[bytes]:
+        """The rows without a region that this node may take: the root at first, and those of regions that are gone."""
+        regions, homes = self._broadcast.regions(), dict(self._table.order_rows.regions)
+        if not (self._table.ordering.is_used and self._is_first() and all(regions.get(x, [x]) for x in self._met())):
+            return []
+        gone = [prefix for prefix, region in homes.items() if region and region not in (self._region, *regions)]
+        return [each for each in (gone if ORDER_MARK in homes else [ORDER_MARK]) if self._may_serve(self._region, each)]
+
+    async def _pass_on_excluded(self) -> None:
+        """Give a home to keys that this region's rows cover, and that it may not store. No other region does so."""
+        for prefix in vacancies(self._table.order_rows):
+            rows, keys = self._table.order_rows, keys_prefix(prefix)
+            row, regions = rows.row_of(keys), [x for x in self._homes.reachable() if self._may_serve(x, prefix)]
+            if regions and row and rows.is_vacant(keys) and self._table.serves(self._table.newest(row)):
+                await self._move(prefix, min(regions), f"{self._region} may not store their keys")
 
     async def _unite(self, numbers: Collection[int]) -> None:
         """Give one home to databases that a command has used together, and to the buckets in them."""

@@ -79,8 +79,6 @@ def vacancies(rows: OrderRows) -> list[bytes]:
     """The prefixes of the rows that are missing, or in a region that may not store their keys; the shortest first."""
     vacant = (prefix for prefix, kind in rows.classes() if kind == HERE and rows.is_vacant(prefix))
     found = {database_prefix(database_number(database_of(each))) + client_key(each) for each in vacant}
-    if rows.ordering.is_used and ORDER_MARK not in dict(rows.regions):
-        found.add(b"")
     return [ORDER_MARK + each for each in sorted(found, key=lambda each: (len(client_key(each)), len(each), each))]
 
 

@@ -47,8 +47,10 @@ def test_a_lost_witness(site):
         site.stop("eu-0")
         site.settings["eu-0"]["witness"] = f"tie@127.0.0.1:{witness.peer_port}"
         site.start("eu-0")
-        site.wait_healthy()
+        # Without the witness, us-0 could not take over the ordered commands.
+        site.must("status", "--wait=90", "--ignore=failover")
         site.solve("witness", "from us-0 (its settings name no witness)")
+        site.wait_healthy()
     finally:
         witness.end()
 

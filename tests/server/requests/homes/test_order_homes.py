@@ -8,7 +8,7 @@ import trio
 from everwrite.crdt.buckets import Buckets
 from everwrite.crdt.database_keys import database_prefix, instance_id
 from everwrite.errors import ConfigError, Unavailable
-from everwrite.server.common.placement.residency import Rule
+from everwrite.server.common.placement.residency import ResidencyPlan, Rule
 from everwrite.server.common.settings.ordering import Ordering, ordering_in
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import ORDER_MARK, Move
@@ -58,6 +58,7 @@ def test_a_new_cluster_has_one_home_which_fails_over():
     run("a1 b1 c1", main)
 
 
+@pytest.mark.slow
 def test_the_home_follows_a_minute_of_use_and_leaves_other_databases():
     async def main(world):
         await passes(world, 45, [("c", 0), ("a", 2)])
@@ -70,6 +71,7 @@ def test_the_home_follows_a_minute_of_use_and_leaves_other_databases():
     run("a1 a2 b1 c1", main)
 
 
+@pytest.mark.slow
 def test_an_operators_move_pins_the_home_until_it_is_cleared():
     async def main(world):
         await passes(world, 5)
@@ -118,6 +120,23 @@ def test_the_home_moves_before_a_drain(down):
     run("a1 b1 c1 c2", main)
 
 
+def test_keys_that_the_elected_home_may_not_store_get_another_while_a_region_is_down():
+    async def main(world):
+        rules = (Rule(0, b"eu:", ("a", "c")),)
+        for node in world.nodes.values():
+            residency = node.homes.table.residency
+            residency.plan, residency.active = ResidencyPlan(1, old=rules, new=rules), True
+            residency.obtainable = lambda _relay, vector: vector
+        await passes(world, 5)
+        assert homes(world, b"eu:lock") == ["a"]
+        world.kill("a1")
+        await passes(world, 12)
+        assert (homes(world), homes(world, b"eu:lock")) == (["b"], ["c"])
+
+    run("a1 b1 c1", main)
+
+
+@pytest.mark.slow
 def test_databases_that_one_command_uses_get_one_home():
     async def main(world):
         await passes(world, 75, [("b", 2), ("a", 0)])
@@ -129,6 +148,7 @@ def test_databases_that_one_command_uses_get_one_home():
     run("a1 b1 c1", main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_there_are_never_two_homes_through_crashes_and_cuts(seed):
     async def main(world):
