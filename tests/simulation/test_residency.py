@@ -52,6 +52,8 @@ def test_requests_under_a_rule(three):
         assert three.call(2, command % KEY).startswith(refusal)
     assert three.call(2, b"MULTI", b"SET one 9", b"SET %s 9" % KEY, b"EXEC").startswith(refusal)
     assert "only in r0;" in three.call(2, b"MOVE one 3")
+    # A simulated node has no command host, through which a home checks this target: see test_ordering.py.
+    three.configure("replication.ordering=local")
     assert "only in r0;" in str(three.call(2, b"MULTI", b"MOVE one 3", b"EXEC"))
     assert three.call(2, b"GET one") == b"1"
     first = three.nodes[0]

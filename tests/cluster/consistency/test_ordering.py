@@ -108,6 +108,22 @@ def test_status_names_the_cost_and_its_advice_ends_it(lab):
 
 
 @pytest.mark.slow
+def test_the_home_keeps_an_excluded_region_from_restricted_keys(lab):
+    home, other, excluded = lab.regions
+    rules = f"buckets.secret:.regions={home},{other}", f"databases.3.regions={home},{other}"
+    for words in (["home", "move", "--ordered", "all", home], ["config", "set", *rules, "--yes"]):
+        eventually(lambda words=words: operate(lab, home, *words, check=False).returncode == 0, seconds=60)
+    client = lab.client(excluded)
+    assert lab.client(other).set("secret:1", "value", nx=True)
+    assert client.set("movable", 1, nx=True)
+    with pytest.raises(redis.ResponseError, match="RESIDENCY"):
+        client.eval("redis.call('SET', 'copy', redis.call('GET', ARGV[1])) return 1", 0, "secret:1")
+    with pytest.raises(redis.ResponseError, match="RESIDENCY"):
+        client.pipeline().move("movable", 3).execute()
+    assert lab.client(home).mget("copy", "movable") == [None, b"1"]
+
+
+@pytest.mark.slow
 def test_a_blocked_worker_outlives_the_homes_region(lab):
     lost, worker, producer = lab.regions
     eventually(lambda: operate(lab, worker, "home", "move", "--ordered", "all", lost, check=False).returncode == 0)
