@@ -76,8 +76,8 @@ class KeyScan:
         """The next keys, possibly none. Sets `done` with the last page."""
         page = commands.scan_page(self._cursor, self._pattern, SCAN_PAGE)
         answer = await self._calls._exchange([page], self._options, self._address)
-        keys: list[bytes]
-        self._cursor, keys = checked(answer.results())[0]
+        found: tuple[int, list[bytes]] = checked(answer.results())[0]
+        self._cursor, keys = found
         self._address, self.done = answer.address, not self._cursor
         return keys
 

@@ -8,6 +8,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.requests.homes.drain_end import PAUSE_SECONDS, WAIT_SECONDS
 from everwrite.server.requests.homes.moves import Move
 from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.request_path import ServingNode
 from tests.simulation.scenarios.homes import KEYS, HomeScenario
 from tests.support.sampling import seed_range, sized
 
@@ -48,7 +49,9 @@ def cluster():
 
 @pytest.mark.parametrize("seed", seed_range(sized(1, 2)))
 @pytest.mark.parametrize("sizes", sized([(1, 1, 1)], [(1, 1, 1), (3, 1, 1), (3, 3, 1), (4, 1, 1), (1, 4, 1)]))
-def test_a_region_has_one_writer_throughout(sizes, seed):
+def test_a_region_has_one_writer_throughout(monkeypatch, sizes, seed):
+    # Or else the scripts among its writes would run at their home.
+    monkeypatch.setattr(ServingNode, "options", {"ordering": "local"})
     cluster = Drained(sizes, seed)
     cluster.serve(0.3)
     for to in ("r1", None, "r1", "r2", None):

@@ -155,7 +155,7 @@ _PREFIXES: Final[dict[bytes, Callable[..., Any]]] = {
     b"!": lambda value: float(not value), b"-": _numeric(operator.neg), b"+": _numeric(operator.pos),
 }  # fmt: skip
 # By name: the number of arguments, and the function.
-_FUNCTIONS: Final[dict[bytes, tuple[int, Callable[..., Any]]]] = {
+_FUNCTIONS: Final[dict[bytes, tuple[int, Any]]] = {
     b"abs": (1, _numeric(abs)), b"ceil": (1, _ieee(np.ceil)), b"floor": (1, _ieee(np.floor)),
     b"sqrt": (1, _numeric(math.sqrt)), b"exp": (1, _ieee(np.exp)),
     b"log": (1, _ieee(np.log)), b"log2": (1, _ieee(np.log2)),

@@ -183,7 +183,8 @@ class Index:
         """Free its memory in steps, once its snapshots are closed. It cannot be used afterwards."""
         while self._snapshots:
             yield WAIT
-        for items in (self.keys, *self.ids.parts, *[x for each in self.fields.values() for x in each.containers()]):
+        containers: list[Any] = [self.keys, *self.ids.parts]
+        for items in containers + [x for each in self.fields.values() for x in each.containers()]:
             while items:
                 # The items of a short list may be large.
                 for _ in range(min(len(items) // 64 + 1, 1024)):

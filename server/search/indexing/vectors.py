@@ -158,7 +158,8 @@ class _Graph:
     def restore(self, head: list[Any], records: Records) -> Steps[None]:
         """The inverse of `export`, whose first record is `head`."""
         hnsw = self._hnsw
-        owners, levels, offsets = map(np.frombuffer, head[2:], (np.int64, np.int32, np.uint64), strict=True)
+        owners, levels = np.frombuffer(head[2], np.int64), np.frombuffer(head[3], np.int32)
+        offsets = np.frombuffer(head[4], np.uint64)
         links, filled = np.empty(int(offsets[-1]), np.int32), 0
         while filled < len(links):
             some = np.frombuffer(next(records), np.int32)

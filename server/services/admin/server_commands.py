@@ -61,7 +61,7 @@ class ServerCommands:
     def handlers(self) -> Handlers:
         """The handlers by row name."""
         return {
-            **{name: lambda client, args, error=error: error for name, error in REFUSALS.items()},  # type: ignore[misc]
+            **{name: lambda client, args, error=error: error for name, error in REFUSALS.items()},
             "time": _time,
             "role": lambda client, args: ["master", 0, []],
             "module|list": lambda client, args: BUILT_IN_MODULES,

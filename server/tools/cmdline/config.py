@@ -225,7 +225,9 @@ def diff(versions: tuple[int, ...], address: str, output: str) -> None:
     """
     if len(versions) > 2:
         raise click.UsageError("name at most two versions")
-    known = {0: {}} | {each["version"]: each for each in call_node(address, "GET", "/v1/config/history")}
+    known: dict[int, Any] = {0: {}} | {
+        each["version"]: each for each in call_node(address, "GET", "/v1/config/history")
+    }
     newest = max(known)
     before, after = (*versions, *((newest,) if versions else (max(0, newest - 1), newest)))[:2]
     if missing := {before, after} - known.keys():

@@ -59,6 +59,7 @@ def run_repair(address: str, *, dry_run: bool, thorough: bool) -> Any:
 def _text(found: Any) -> str:
     from everwrite.server.tools.labs.view import columns
 
+    rows: list[tuple[str, ...]]
     rows = [("node", "partitions", "keys that differed", "only here", "only there", "taken", "given")]
     notes = [f"repaired {plural(count, 'damaged file')}"] if (count := found.get("repaired_files")) else []
     for name, node in found["nodes"].items():

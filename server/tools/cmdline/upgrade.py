@@ -41,7 +41,7 @@ def finalize(address: str, output: str, yes: bool) -> None:
         echo_line(
             "No node will be able to return to an earlier release. With several regions, locks, pops and scripts begin "
             'to run at one home, unless the nodes have `ordering = "local"`.',
-            err=True,
+            err=output == "json",
         )
         if not yes and sys.stdin.isatty():
             click.confirm("Finalize the upgrade?", abort=True, err=True)

@@ -40,7 +40,7 @@ class HomeScenario(ClusterScenario):
     def begin(self) -> None:
         self.appends: list[Append] = []
         super().begin()
-        if len(self.regions) > 2:  # a failover would set appends aside
+        if self.buckets and len(self.regions) > 2:  # a failover would set appends aside
             self.administer(self.nodes[0], "pins", lambda regions: regions.mover.move(PREFIX, "r0", automatic=False))
             self.wait(1)
 
