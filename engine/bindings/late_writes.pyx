@@ -13,7 +13,7 @@ from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.strings cimport op_get
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_of
-from everwrite.util.status cimport Status, fault_corrupt
+from everwrite.util.status cimport Status
 
 from everwrite.bindings.contents import decoded_content
 from everwrite.bindings.json_access import Documents
@@ -101,13 +101,9 @@ cdef int _late_elements(Keyspace keys, int kind, const Vector* covered, Buffer* 
     cdef Slice name
     cdef int status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
-    while status >= 0:
-        status = walk_next(&walk, keys.lsm, &name)
-        if status <= 0:
-            break
-        if walk_element(&walk, keys.lsm, &keys.their_element) < 0:
-            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-        elif _has_late_write(&keys.their_element, kind, covered):
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        status = walk_element(&walk, keys.lsm, &keys.their_element)
+        if status == Status.OK and _has_late_write(&keys.their_element, kind, covered):
             status = put_written(kind, name, &keys.their_element, into)
     walk_free(&walk, keys.lsm)
     return status

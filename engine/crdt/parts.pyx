@@ -23,7 +23,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, check
 
-from everwrite.errors import ProtocolError, TooLargeError, shown_key
+from everwrite.errors import TooLargeError, shown_key
 from everwrite.storage.spool import ScratchSpace
 
 PART_BYTES = 1 << 20
@@ -91,18 +91,6 @@ def split_state(bytes state not None, size_t limit=0):
         finally:
             buffer_free(&into)
     return parts
-
-
-def states_by_key(states):
-    """Lists of the states of user keys, or of their parts, by key. Raises ProtocolError for a malformed one."""
-    cdef Change change
-    cdef bytes state
-    found = {}
-    for state in states:
-        if change_parse(slice_of(<const uint8_t*>state, len(state)), &change) != Status.OK:
-            raise ProtocolError("the state of a key is malformed")
-        found.setdefault(change.key.data[1 : change.key.size], []).append(state)
-    return found
 
 
 def as_body(list states not None):

@@ -30,8 +30,7 @@ cdef int _put_elements(
         if items[i].size > (<size_t>MAX_VALUE if with_values and i % 2 else <size_t>MAX_KEY):
             return fault_key(Status.ERR_TOO_LARGE, keys.loaded_key())
     status = delta_begin(keys)
-    if status == Status.OK:
-        status = put_removals(keys, kind)
+    status = status or put_removals(keys, kind)
     for i in range(count):
         if status < 0:
             return status
@@ -43,8 +42,7 @@ cdef int _put_elements(
             )
         if status >= 0 and with_values:
             status = put_field_ttl(keys, items[i * step], 0)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     if status == Status.OK:
         added[0] = <int64_t>(head_count(&keys.head, kind) - before)
     return status
@@ -74,10 +72,8 @@ cdef int op_remove_elements(
         if not begun:
             begun = True
             status = delta_begin(keys)
-            if status == Status.OK:
-                status = put_removals(keys, kind)
-            if status == Status.OK:
-                status = keys.load_element(kind, names[i])
+            status = status or put_removals(keys, kind)
+            status = status or keys.load_element(kind, names[i])
             if status < 0:
                 return status
         if TRAITS[kind].expiring and keys.head.field_deadline:
@@ -164,10 +160,7 @@ cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount,
     if status < 0:
         return fault_key(status, key)
     status = delta_begin_total(keys, anew)
-    if status == Status.OK:
-        status = put_removals(keys, Kind.KIND_MAP)
-    if status == Status.OK:
-        status = put_element_total(keys, Kind.KIND_MAP, field, total, anew, 0, fraction)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or put_removals(keys, Kind.KIND_MAP)
+    status = status or put_element_total(keys, Kind.KIND_MAP, field, total, anew, 0, fraction)
+    status = status or delta_end(keys)
     return status

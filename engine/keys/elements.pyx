@@ -78,10 +78,7 @@ cdef int cover_elements(Keyspace keys) noexcept nogil:
         return Status.OK
     for i in range(keys.head.collection_count):
         status = _walk_states(keys, keys.head.collections[i].kind, &walk)
-        while status >= 0:
-            status = _next_state(keys, keys.head.collections[i].kind, &walk, &name)
-            if status <= 0:
-                break
+        while status >= 0 and (status := _next_state(keys, keys.head.collections[i].kind, &walk, &name)) > 0:
             if _cover_element(keys, &keys.their_element) < 0:
                 status = Status.ERR_MEMORY
         walk_free(&walk, keys.lsm)

@@ -84,10 +84,7 @@ cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen, Slice reset
             return True
     cdef int covers = True, status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
-    while status >= 0 and covers > 0:
-        status = walk_next(&walk, keys.lsm, &name)
-        if status <= 0:
-            break
+    while status >= 0 and covers > 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
         covers = walk_element(&walk, keys.lsm, &keys.element) or _covers_element(keys, kind, name, seen, &r)
     walk_free(&walk, keys.lsm)
     return status if status < 0 else covers if covers <= 0 else reader_left(&r) == 0
@@ -221,10 +218,7 @@ cdef int _free_space(Keyspace keys, int space, int kind, Buffer* position, int64
     status = Status.ERR_MEMORY if status | put_bytes(&walk.edge, rest.data, rest.size) else Status.OK
     element_init(&element)
     buffer_init(&doomed)
-    while status >= 0 and left[0]:
-        status = walk_next(&walk, keys.lsm, &rest)
-        if status <= 0:
-            break
+    while status >= 0 and left[0] and (status := walk_next(&walk, keys.lsm, &rest)) > 0:
         rest, position.size = keys.lsm.key(walk.it), 0
         status = put_bytes(position, rest.data, rest.size) or (
             _free_counted(keys, &walk, &element, &doomed) if counted else _doom_entry(keys, rest, &doomed)

@@ -171,8 +171,7 @@ cdef int rank_find(Keyspace keys, int kind, uint64_t rank) noexcept nogil:
         if level < 0:
             return level
     status = _level_open(keys, &at)
-    if status == Status.OK:
-        status = _find_below(keys, &at, kind, level, rank, count)
+    status = status or _find_below(keys, &at, kind, level, rank, count)
     if status == 1:
         status = 1 if _keep(&keys.order.place_found, at.place) == Status.OK else Status.ERR_MEMORY
     _level_close(keys, &at)
@@ -283,8 +282,7 @@ cdef int _rank_make_level(Keyspace keys, Level* at, int kind, int level, uint64_
     while status == 1:
         if steps == SPAN_JOINED:
             status = _put_span(keys, kind, level, buffer_slice(&keys.order.span_start), elements)
-            if status == Status.OK:
-                status = _keep(&keys.order.span_start, at.place)
+            status = status or _keep(&keys.order.span_start, at.place)
             if status < 0:
                 break
             spans[0] += 1
@@ -352,8 +350,7 @@ cdef int rank_note(Keyspace keys, int kind, Slice place, int difference) noexcep
     if held.count < RANKED_UNTIL:
         return rank_drop(keys, kind)
     status = _level_open(keys, &at)
-    if status == Status.OK:
-        status = _note_spans(keys, &at, kind, held.levels, place, difference, &lowest)
+    status = status or _note_spans(keys, &at, kind, held.levels, place, difference, &lowest)
     if status == Status.OK:
         if difference > 0 and lowest > SPAN_MAX:
             status = _split(keys, &at, kind, place)
@@ -465,12 +462,9 @@ cdef int _split_level(Keyspace keys, Level* at, int kind, int level, int levels,
     if status < 0 or steps <= SPAN_MAX:
         return status
     status = _measure(keys, at, kind, level, &whole, steps // 2, &steps, &before)
-    if status == Status.OK:
-        status = _keep(&keys.order.span_middle, at.place)
-    if status == Status.OK:
-        status = _put_span(keys, kind, level, whole.first, before)
-    if status == Status.OK:
-        status = _put_span(keys, kind, level, buffer_slice(&keys.order.span_middle), elements - before)
+    status = status or _keep(&keys.order.span_middle, at.place)
+    status = status or _put_span(keys, kind, level, whole.first, before)
+    status = status or _put_span(keys, kind, level, buffer_slice(&keys.order.span_middle), elements - before)
     if status == Status.OK and level > levels:
         head_collection(&keys.head, kind).levels = level
     return status if status < 0 else 1
@@ -505,8 +499,7 @@ cdef int _join_level(Keyspace keys, Level* at, int kind, int level, int levels, 
     if status <= 0:
         return status if status < 0 else _broken()
     status = _extent(keys, at, &keys.order.span_start, &keys.order.span_end, &span)
-    if status == Status.OK:
-        status = _steps(keys, at, kind, level, &span, &steps)
+    status = status or _steps(keys, at, kind, level, &span, &steps)
     if status < 0 or steps >= SPAN_MIN:
         return status
     if not span.open:
@@ -529,8 +522,7 @@ cdef int _join_level(Keyspace keys, Level* at, int kind, int level, int levels, 
             status = _level_previous(keys, at)
         if status == 1:
             status = _extent(keys, at, &keys.order.span_middle, &keys.order.span_end, &other)
-            if status == Status.OK:
-                status = _join_two(keys, at, kind, level, &other, &span, steps, &other)
+            status = status or _join_two(keys, at, kind, level, &other, &span, steps, &other)
     return status
 
 
@@ -561,6 +553,5 @@ cdef int _join_two(
     if status < 0 or steps + others > SPAN_JOINED:
         return status
     status = _remove_span(keys, kind, level, right.first)
-    if status == Status.OK:
-        status = _put_span(keys, kind, level, left.first, left.elements + right.elements)
+    status = status or _put_span(keys, kind, level, left.first, left.elements + right.elements)
     return status if status < 0 else 1

@@ -26,7 +26,7 @@ from everwrite.types.strings.strings cimport set_register
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_slice, slice_of,
 )
-from everwrite.util.status cimport Status, fault_corrupt
+from everwrite.util.status cimport Status
 
 cdef enum:
     REFILLED_BITMAP_BYTES_MAX = 1 << 20     # a larger one stays a set of bit writes
@@ -70,14 +70,8 @@ cdef int _discard_kind(Keyspace keys, int kind, Replacement loser, bint resets, 
     cdef Slice name
     cdef int status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
-    while status >= 0:
-        status = walk_next(&walk, keys.lsm, &name)
-        if status <= 0:
-            break
-        if walk_element(&walk, keys.lsm, &keys.element) < 0:
-            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-        else:
-            status = _find_losses(keys, kind, name, loser, losses)
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        status = walk_element(&walk, keys.lsm, &keys.element) or _find_losses(keys, kind, name, loser, losses)
         element_clear(&keys.their_element)
         if status >= 0 and resets:
             status = _find_reset(&keys.element, loser.dot, &keys.their_element)
@@ -187,9 +181,8 @@ cdef int _write_totals(Keyspace keys, int kind) noexcept nogil:
     status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
     while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
-        if walk_element(&walk, keys.lsm, &keys.element) < 0:
-            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-        elif element_has_increments(&keys.element):
+        status = walk_element(&walk, keys.lsm, &keys.element)
+        if status == Status.OK and element_has_increments(&keys.element):
             if TRAITS[kind].scored:
                 store_score(text, element_score(&keys.element))
             else:

@@ -113,8 +113,7 @@ cdef int _remove_fields(
         if bound != NULL and not _is_stable(keys, bound, ttl):
             break
         status = Status.OK if removed else delta_begin(keys)
-        if status == Status.OK:
-            status = put_field_end(keys, name, bound != NULL)
+        status = status or put_field_end(keys, name, bound != NULL)
         removed += 1
     walk_free(&walk, keys.lsm)
     if status >= 0 and removed:
@@ -127,8 +126,7 @@ cdef int _remove(Keyspace keys, bint stable) noexcept nogil:
     cdef int status = delta_begin(keys)
     # A stable removal is concurrent with nothing, so it needs no end-of-lifetime floor.
     keys.expired = not stable
-    if status == Status.OK:
-        status = put_removals(keys, Kind.KIND_NONE)
+    status = status or put_removals(keys, Kind.KIND_NONE)
     return status if status < 0 else delta_end(keys)
 
 

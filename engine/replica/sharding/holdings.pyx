@@ -60,10 +60,7 @@ cdef int forget_keys(Keyspace keys, Slice names) noexcept nogil:
     cdef Reader r = reader_of(names)
     cdef Slice key
     cdef int status = Status.OK
-    while status >= 0:
-        status = next_purged_key(&r, &key)
-        if status <= 0:
-            break
+    while status >= 0 and (status := next_purged_key(&r, &key)) > 0:
         status = forget_key(keys, key)
     return status
 

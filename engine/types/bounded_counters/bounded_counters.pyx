@@ -105,10 +105,7 @@ cdef class BoundedCounters:
         status = self.keys.walk_elements(KIND_BOUNDED, &walk)
         dot.origin = 0
         dot.timestamp = 0
-        while status >= 0:
-            status = walk_next(&walk, self.keys.lsm, &name)
-            if status <= 0:
-                break
+        while status >= 0 and (status := walk_next(&walk, self.keys.lsm, &name)) > 0:
             if name.size < CREATION_NAME or walk_element(&walk, self.keys.lsm, &self.keys.element) < 0:
                 status = fault_corrupt(b"key state", 0, b"an element of a bounded counter can't be decoded")
                 break
@@ -292,22 +289,19 @@ cdef class BoundedCounters:
             if before > UINT64_MAX - amount:
                 return fault_key(Status.ERR_OVERFLOW, self.keys.loaded_key())
         status = delta_begin(self.keys)
-        if status == Status.OK:
-            status = put_removals(self.keys, KIND_BOUNDED)
+        status = status or put_removals(self.keys, KIND_BOUNDED)
         if status == Status.OK and not self.generation_count:
             created.origin = self.keys.own_origin
             created.timestamp = self.keys.clock.last
             store_u64(number, <uint64_t>minimum)
             status = self._add_generation(created, slice_of(number, 8))
-            if status == Status.OK:
-                status = self._put_cell_name(&self.keys.encoded, created, 0, 0)
+            status = status or self._put_cell_name(&self.keys.encoded, created, 0, 0)
             if status == Status.OK:
                 status = put_element(
                     self.keys, KIND_BOUNDED, buffer_slice(&self.keys.encoded), ELEMENT_WRITE, slice_of(number, 8), 0,
                     False
                 )
-        if status == Status.OK:
-            status = self._put_cell(newest, self.keys.own_origin, self.keys.own_origin, before, amount)
+        status = status or self._put_cell(newest, self.keys.own_origin, self.keys.own_origin, before, amount)
         return delta_end(self.keys) if status == Status.OK else status
 
     cdef int _spend(self, uint64_t target, uint64_t amount) noexcept nogil:
@@ -328,8 +322,7 @@ cdef class BoundedCounters:
         if target == self.keys.own_origin:
             return Status.OK       # handed over to itself: nothing changes
         status = delta_begin(self.keys)
-        if status == Status.OK:
-            status = put_removals(self.keys, KIND_BOUNDED)
+        status = status or put_removals(self.keys, KIND_BOUNDED)
         for generation in range(self.generation_count):
             rights = self.rights(generation, self.keys.own_origin)
             if status < 0 or amount == 0:
@@ -388,14 +381,12 @@ cdef class BoundedCounters:
             if not begun:
                 begun = True
                 status = delta_begin(self.keys)
-                if status == Status.OK:
-                    status = put_removals(self.keys, KIND_BOUNDED)
+                status = status or put_removals(self.keys, KIND_BOUNDED)
             cell = self._find_cell(generation, origin, self.keys.own_origin)
             before = cell.amount if cell != NULL else 0
             if before > UINT64_MAX - <uint64_t>rights:
                 return fault_key(Status.ERR_OVERFLOW, self.keys.loaded_key())
-            if status == Status.OK:
-                status = self._put_cell(generation, origin, self.keys.own_origin, before, <uint64_t>rights)
+            status = status or self._put_cell(generation, origin, self.keys.own_origin, before, <uint64_t>rights)
             if status < 0:
                 return status
             amount[0] += <uint64_t>rights

@@ -66,8 +66,7 @@ cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadl
     status = delta_begin(keys)
     if status == Status.OK:
         status = put_field_ttl(keys, field, deadline_ms, bound if keys.is_shared(key) else 0)
-    if status == Status.OK:
-        status = delta_end(keys) or _remove_orphans(keys, key)
+    status = status or delta_end(keys) or _remove_orphans(keys, key)
     return status if status < 0 else 1
 
 

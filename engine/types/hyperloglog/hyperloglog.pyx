@@ -149,14 +149,12 @@ cdef int op_sketch_create(Keyspace keys, Slice key) noexcept nogil:
         return min(status, 0)
     memset(zeros, 0, sizeof(zeros))
     status = delta_begin(keys)
-    if status == Status.OK:
-        status = put_removals(keys, Kind.KIND_HYPERLOGLOG)
+    status = status or put_removals(keys, Kind.KIND_HYPERLOGLOG)
     if status == Status.OK:
         status = put_element(
             keys, Kind.KIND_HYPERLOGLOG, slice_of(zeros, 1), ELEMENT_WRITE, slice_of(zeros, sizeof(zeros)), 0, False
         )
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     return status if status < 0 else 1
 
 
@@ -183,8 +181,7 @@ cdef int _write_groups(Sketches sketches, Slice key, bint redis_hash, int first,
     if status < 0 or not grew[0]:
         return status
     status = delta_begin(sketches.keys)
-    if status == Status.OK:
-        status = put_removals(sketches.keys, Kind.KIND_HYPERLOGLOG)
+    status = status or put_removals(sketches.keys, Kind.KIND_HYPERLOGLOG)
     # In every change, so that groups which survive a concurrent delete keep the marker.
     if redis_hash and status >= 0 and (status := sketches.keys.load_element(Kind.KIND_HYPERLOGLOG, empty_slice())) >= 0:
         status = put_element(
@@ -304,10 +301,7 @@ cdef class Sketches:
         if status <= 0:
             return status
         status = self.keys.walk_elements(Kind.KIND_HYPERLOGLOG, &walk)
-        while status >= 0:
-            status = walk_next(&walk, self.keys.lsm, &name)
-            if status <= 0:
-                break
+        while status >= 0 and (status := walk_next(&walk, self.keys.lsm, &name)) > 0:
             # The empty name marks Redis's hash function.
             if name.size == 1:
                 if walk_element(&walk, self.keys.lsm, &self.keys.element) < 0:

@@ -88,8 +88,7 @@ cdef class Deques:
         if put_bytes(&self.scratch, neighbour.data, neighbour.size) != 0:
             return Status.ERR_MEMORY
         status = delta_begin(self.keys)
-        if status == Status.OK:
-            status = put_removals(self.keys, KIND_SEQUENCE)
+        status = status or put_removals(self.keys, KIND_SEQUENCE)
         if status < 0:
             return status
         if place_at_end(buffer_slice(&self.scratch), not back, self.keys.own_origin, self.keys.clock.last, &place) < 0:
@@ -149,15 +148,11 @@ cdef class Deques:
         if self.peeked_count == 0:
             return Status.OK
         status = delta_begin(self.keys)
-        if status == Status.OK:
-            status = put_removals(self.keys, KIND_SEQUENCE)
+        status = status or put_removals(self.keys, KIND_SEQUENCE)
         for i in range(self.peeked_count):
-            if status == Status.OK:
-                status = _load(self, i)
-            if status == Status.OK:
-                status = put_element(self.keys, KIND_SEQUENCE, self.positions[i], 0, empty_slice(), 0, True)
-        if status == Status.OK:
-            status = delta_end(self.keys)
+            status = status or _load(self, i)
+            status = status or put_element(self.keys, KIND_SEQUENCE, self.positions[i], 0, empty_slice(), 0, True)
+        status = status or delta_end(self.keys)
         if status < 0:
             return status
         near = &self.peeked.windows[self.peeked_back]

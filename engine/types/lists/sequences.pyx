@@ -144,8 +144,7 @@ cdef class Sequences:
             return status if status < 0 else Status.OK
         # The item at the position, where it is still there, lies on the left of AFTER and on the right of BEFORE.
         status = self._nearest(True, &position, where == Where.BEFORE_POSITION, &self.left_name)
-        if status == Status.OK:
-            status = self._nearest(False, &position, where == Where.AFTER_POSITION, &self.right_name)
+        status = status or self._nearest(False, &position, where == Where.AFTER_POSITION, &self.right_name)
         return status
 
     cdef int insert(
@@ -193,14 +192,11 @@ cdef class Sequences:
 
     cdef int _write_item(self, Slice position, Slice value) noexcept nogil:
         cdef int status = delta_begin(self.keys)
-        if status == Status.OK:
-            status = put_removals(self.keys, KIND_SEQUENCE)
-        if status == Status.OK:
-            status = self.keys.load_element(KIND_SEQUENCE, position)
+        status = status or put_removals(self.keys, KIND_SEQUENCE)
+        status = status or self.keys.load_element(KIND_SEQUENCE, position)
         if status >= 0:
             status = put_element(self.keys, KIND_SEQUENCE, position, ELEMENT_WRITE, value, 0, True)
-        if status == Status.OK:
-            status = delta_end(self.keys)
+        status = status or delta_end(self.keys)
         return status if status < 0 else 1
 
     cdef int set(self, Slice key, Slice position, Slice value) noexcept nogil:

@@ -36,10 +36,8 @@ cdef int op_register_write(Keyspace keys, Slice key, int kind, Slice value) noex
     status = keys.begin_as(key, kind)
     if status >= 0:
         status = delta_begin(keys)
-    if status == Status.OK:
-        status = put_removals(keys, kind)
-    if status == Status.OK:
-        status = keys.load_element(kind, empty_slice())
+    status = status or put_removals(keys, kind)
+    status = status or keys.load_element(kind, empty_slice())
     if status >= 0:
         status = put_element(keys, kind, empty_slice(), ELEMENT_WRITE, value, 0, True)
     return status if status < 0 else delta_end(keys)
@@ -50,14 +48,11 @@ cdef int op_flag_disable(Keyspace keys, Slice key) noexcept nogil:
     if status <= 0:
         return status
     status = delta_begin(keys)
-    if status == Status.OK:
-        status = put_removals(keys, Kind.KIND_FLAG)
-    if status == Status.OK:
-        status = keys.load_element(Kind.KIND_FLAG, empty_slice())
+    status = status or put_removals(keys, Kind.KIND_FLAG)
+    status = status or keys.load_element(Kind.KIND_FLAG, empty_slice())
     if status >= 0:
         status = put_element(keys, Kind.KIND_FLAG, empty_slice(), 0, empty_slice(), 0, True)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     return status if status < 0 else 1
 
 

@@ -90,8 +90,7 @@ cdef int op_sorted_set_add(
         if not begun:
             begun = True
             status = delta_begin(keys)
-            if status == Status.OK:
-                status = put_removals(keys, KIND_SORTED_SET)
+            status = status or put_removals(keys, KIND_SORTED_SET)
             if status >= 0:
                 # Writing the removals goes through elements, too.
                 status = keys.load_element(KIND_SORTED_SET, members[i])
@@ -172,8 +171,7 @@ cdef int op_sorted_set_increment(Keyspace keys, Slice key, Slice member, double*
     if live and _fit_total(keys, anew, &total, &shown) < 0:
         return Status.ERR_MEMORY
     status = delta_begin_total(keys, anew)
-    if status == Status.OK:
-        status = put_removals(keys, KIND_SORTED_SET)
+    status = status or put_removals(keys, KIND_SORTED_SET)
     if status < 0:
         return status
     failed = put_element_total(

@@ -92,10 +92,7 @@ cdef int records_count(
     cdef Slice rest
     cdef int status = records_open(keys, group, tag, &walk)
     count[0] = 0
-    while status >= 0 and count[0] < limit:
-        status = walk_next(&walk, keys.lsm, &rest)
-        if status <= 0:
-            break
+    while status >= 0 and count[0] < limit and (status := walk_next(&walk, keys.lsm, &rest)) > 0:
         count[0] += 1
     walk_free(&walk, keys.lsm)
     return min(status, 0)

@@ -250,10 +250,7 @@ cdef int _count_part(Keyspace keys, int part, uint64_t* entries) noexcept nogil:
     cdef int status = walk_init(&walk, keys.lsm) or _put_index_part(keys, &walk.prefix, part)
     status = status or put_bytes(&walk.edge, walk.prefix.data, walk.prefix.size)
     entries[0] = 0
-    while status >= 0:
-        status = walk_next(&walk, keys.lsm, &rest)
-        if status <= 0:
-            break
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &rest)) > 0:
         entries[0] += 1
     walk_free(&walk, keys.lsm)
     return status
@@ -285,10 +282,7 @@ cdef int pending_index_check(Keyspace keys) noexcept nogil:
     cdef uint64_t pending = 0, owners = 0, entries, unused
     cdef int status = _walk_all_pending(keys, &walk) | walk_init(&owned, keys.lsm)
     cdef int fits = 1
-    while status >= 0 and fits > 0:
-        status = _next_to_index(keys, &walk, &name, &owner)
-        if status <= 0:
-            break
+    while status >= 0 and fits > 0 and (status := _next_to_index(keys, &walk, &name, &owner)) > 0:
         fits = _put_index_keys(keys, &name, owner) or _read_count(keys, buffer_slice(&keys.order.rank_entry), &unused)
         if fits > 0:
             fits = _check_count(keys, &owned)

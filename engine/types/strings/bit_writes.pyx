@@ -100,10 +100,7 @@ cdef int _apply_range(Keyspace keys, uint64_t offset, size_t size, uint8_t* into
     cdef Slice name
     store_u32_big(first, <uint32_t>(offset // BITS_WORD))
     cdef int status = keys.walk_elements(KIND_BITS, &walk) or put_bytes(&walk.edge, first, BITS_NAME)
-    while status >= 0 and start < offset + size:
-        status = _next_word(keys, &walk, &name, &keys.element)
-        if status <= 0:
-            break
+    while status >= 0 and start < offset + size and (status := _next_word(keys, &walk, &name, &keys.element)) > 0:
         start = <uint64_t>load_u32_big(name.data) * BITS_WORD
         _apply_word(&keys.element, start, offset, size, into)
     walk_free(&walk, keys.lsm)
@@ -188,10 +185,7 @@ cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
     shown.size = 0
     element_init(&word)
     status = keys.walk_elements(KIND_BITS, &walk) or put_bytes(shown, value.data, value.size)
-    while status >= 0:
-        status = _next_word(keys, &walk, &name, &word)
-        if status <= 0:
-            break
+    while status >= 0 and (status := _next_word(keys, &walk, &name, &word)) > 0:
         end, writes = _word_end(name, &word), writes + word.size
         if end > shown.size:
             if buffer_reserve(shown, end - shown.size) < 0:

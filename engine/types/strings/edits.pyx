@@ -60,10 +60,8 @@ cdef int op_edit_end(Keyspace keys, const Edit* edit, const Patch* patches, size
 
 cdef int _write_patches(Keyspace keys, const Edit* edit, const Patch* patches, size_t count) noexcept nogil:
     cdef int status = delta_begin(keys)
-    if status == Status.OK:
-        status = put_edit(&keys.delta, keys.head.dot, patches, count)
-    if status == Status.OK:
-        status = put_resets(keys)
+    status = status or put_edit(&keys.delta, keys.head.dot, patches, count)
+    status = status or put_resets(keys)
     if status == Status.OK and edit.deadline_ms:
         status = put_expiry(&keys.delta, edit.deadline_ms)
     return delta_end(keys) if status == Status.OK else status

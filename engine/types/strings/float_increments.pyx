@@ -133,10 +133,8 @@ cdef int op_increment_float(Keyspace keys, Slice key, long double amount, FloatT
         deadline = 0 if keys.absent else head_deadline(&keys.head)
         return min(op_set(keys, key, _text(result), 0, deadline, NULL, NULL), 0)
     status = delta_begin_total(keys, total.anew)
-    if status == Status.OK:
-        status = put_removals(keys, KIND_STRING)
-    if status == Status.OK:
-        status = put_counter(&keys.delta, total.whole, total.fraction)
+    status = status or put_removals(keys, KIND_STRING)
+    status = status or put_counter(&keys.delta, total.whole, total.fraction)
     if status == Status.OK and total.anew:
         status = put_u8(&keys.delta, PART_FLOORS) | put_floor_anew(keys, 0)
     return status if status < 0 else delta_end(keys)
@@ -165,10 +163,8 @@ cdef int op_map_increment_float(
     if not _next_total(keys, shown, _text(result), base, keys.element.rows, keys.element.row_count, &total):
         return _write_field(keys, field, _text(result))
     status = delta_begin_total(keys, total.anew)
-    if status == Status.OK:
-        status = put_removals(keys, KIND_MAP)
-    if status == Status.OK:
-        status = put_element_total(keys, KIND_MAP, field, total.whole, total.anew, 0, total.fraction)
+    status = status or put_removals(keys, KIND_MAP)
+    status = status or put_element_total(keys, KIND_MAP, field, total.whole, total.anew, 0, total.fraction)
     return status if status < 0 else delta_end(keys)
 
 
@@ -176,12 +172,9 @@ cdef int _write_field(Keyspace keys, Slice field, Slice value) noexcept nogil:
     """Replace the loaded field's value and keep its TTL."""
     cdef int64_t deadline = 0 if keys.absent else field_deadline(keys.lsm, keys.loaded_key(), field, &keys.element)
     cdef int status = <int>deadline if deadline < 0 else delta_begin(keys)
-    if status == Status.OK:
-        status = put_removals(keys, KIND_MAP)
-    if status == Status.OK:
-        status = keys.load_element(KIND_MAP, field)
+    status = status or put_removals(keys, KIND_MAP)
+    status = status or keys.load_element(KIND_MAP, field)
     if status >= 0:
         status = put_element(keys, KIND_MAP, field, ELEMENT_WRITE, value, 0, True)
-    if status == Status.OK:
-        status = put_field_ttl(keys, field, deadline)
+    status = status or put_field_ttl(keys, field, deadline)
     return status if status < 0 else delta_end(keys)

@@ -120,8 +120,7 @@ cdef int op_sibling_write(
     if status == Status.OK and (seen == NULL or keys.absent or _covers_string(keys, seen)):
         # With a kind, this would clear a former TTL under the same dot as the new one, and prevail over it.
         status = put_removals(keys, Kind.KIND_NONE if keys.absent and deadline_ms else Kind.KIND_MULTI)
-    if status == Status.OK:
-        status = keys.load_element(Kind.KIND_MULTI, empty_slice())
+    status = status or keys.load_element(Kind.KIND_MULTI, empty_slice())
     if status < 0:
         return status
     for i in range(keys.element.size):
@@ -139,6 +138,5 @@ cdef int op_sibling_write(
     if status == Status.OK and (seen == NULL or deadline_ms != deadline_before):
         # Also none: it is the newest that counts, where another one was set meanwhile.
         status = put_expiry(&keys.delta, deadline_ms)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     return status if status < 0 else 1

@@ -100,14 +100,12 @@ cdef int _set_by_delta(
             status = put_register(&keys.delta, 0, keys.head.dot, value)
         else:
             status = put_large_register(keys, value)
-    if status == Status.OK:
-        status = put_resets(keys)
+    status = status or put_resets(keys)
     # The register alone would clear the TTL only until a delete replaces it, and survivors would then get the TTL back.
     cdef bint clears_ttl = keys.writes_lifetimes and not keys.expired and head_deadline(&keys.head) != 0
     if status == Status.OK and (deadline_ms or clears_ttl):
         status = put_expiry(&keys.delta, deadline_ms)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     return status if status < 0 else 1
 
 
@@ -169,12 +167,9 @@ cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* 
     if status < 0:
         return fault_key(status, key)
     status = delta_begin_total(keys, anew)
-    if status == Status.OK:
-        status = put_removals(keys, Kind.KIND_STRING)
-    if status == Status.OK:
-        status = put_counter(&keys.delta, total, fraction)
+    status = status or put_removals(keys, Kind.KIND_STRING)
+    status = status or put_counter(&keys.delta, total, fraction)
     if status == Status.OK and anew:
         status = put_u8(&keys.delta, PART_FLOORS) | put_floor_anew(keys, 0)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     return status
