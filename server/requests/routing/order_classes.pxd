@@ -21,6 +21,7 @@ cdef struct OrderRule:
     size_t options_at               # no command with at most so many words has an option or a path
     bint scores                     # the first number ends the options
     bint by_sha
+    bint stores                     # a result; it is ordered if the destination is also a source
     int commands_at
 
 

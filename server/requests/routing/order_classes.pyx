@@ -13,13 +13,13 @@ from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport Parsed, parser_free, parser_init, parser_next, parser_restart
 from everwrite.server.requests.connections.connection cimport buffer_reset, monotonic_ns
 from everwrite.util.arguments cimport bytes_slices, slice_bytes
-from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_bytes
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_bytes, slice_equal
 
 import msgspec
 
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.command_table import TABLE
-from everwrite.server.commands.handlers.merges import BELOW_ROOT
+from everwrite.server.commands.handlers.merges import BELOW_ROOT, Outcome
 from everwrite.server.commands.scripting.read_only import is_read_only
 
 cdef enum:
@@ -56,6 +56,16 @@ cdef bint _has_path(const Command* command, const Slice* args, size_t count) noe
     return False
 
 
+cdef bint _repeats_first_key(const Command* command, const Slice* args, size_t count) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command, args, count)
+    keys_next(&walk)
+    cdef Slice first = walk.key
+    while keys_next(&walk):
+        if slice_equal(walk.key, first):
+            return True
+    return False
+
+
 cdef int _compare(const void* left, const void* right) noexcept nogil:
     cdef uint64_t one = (<const uint64_t*>left)[0], other = (<const uint64_t*>right)[0]
     return (one > other) - (one < other)
@@ -78,7 +88,10 @@ cdef class OrderClasses:
             rule.scores = "score member" in row.syntax or "longitude" in row.syntax
             rule.commands_at = PACKED if callable(row.run) else row.commands_at
             rule.options_at = 2 if rule.by_path or row.syntax.startswith("key [") else abs(row.arity)
-            rule.options_at = rule.options_at if options else <size_t>-1
+            rule.stores = (
+                row.merge is not None and row.merge.outcome is Outcome.ORDERED and "destination" in row.syntax
+            )
+            rule.options_at = rule.options_at if options else 0 if rule.stores else <size_t>-1
             for option in sorted({*options} - {BELOW_ROOT})[:OPTIONS_MAX]:
                 strncpy(rule.options[rule.option_count], option.encode(), sizeof(rule.options[0]) - 1)
                 rule.option_count += 1
@@ -99,6 +112,8 @@ cdef class OrderClasses:
     cdef bint _is_ordered(self, const Command* command, const Slice* args, size_t count, bint enclosed) noexcept nogil:
         cdef const OrderRule* rule = &self.rules[command.index]
         cdef bint found
+        if rule.stores:
+            return _repeats_first_key(command, args, count)
         if rule.order == LOCAL or rule.order == HOME:
             found = _has_option(rule, args, count) or (rule.by_path and _has_path(command, args, count))
             return found != (rule.order == HOME)
