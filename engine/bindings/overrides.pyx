@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport (
     head_deadline, head_decode, head_encode, head_row,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.delete_wins cimport stamps_writes
+from everwrite.keys.delete_wins cimport has_yielding_rows, stamps_writes
 from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
 from everwrite.keys.generic cimport op_expire_at
 from everwrite.keys.keyspace cimport Keyspace
@@ -82,7 +82,8 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
     if not is_paged_kind(kind):
         return _override_locked(store, key, positions, store)
     # A late delete can defeat every origin but the one that rewrites the key, so another leader starts anew.
-    writers = head_context_dict(&keys.head) | {keys.own_origin: 0} if stamps_writes(keys) else {}
+    may_lose = stamps_writes(keys) or has_yielding_rows(&keys.head)
+    writers = head_context_dict(&keys.head) | {keys.own_origin: 0} if may_lose else {}
     resumes = cursor is not None and (not writers or cursor[1].get(keys.own_origin) == 0)
     after, first_writers = cursor if resumes else (None, writers)
     content_init(&page)

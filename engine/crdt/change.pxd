@@ -17,7 +17,11 @@ cdef enum ChangeFlag:
     CHANGE_FULL_STATE = 1
     CHANGE_PART = 2            # with it: a part of a full state, see parts.pyx
     KNOWN_CHANGE_FLAGS = 3
-    CHANGE_STAMPED = 4         # alone: a delta with a stamp; `change_parse` clears it
+    CHANGE_STAMPED = 4         # a delta with a stamp; `change_parse` moves it and the next flags to `stamp`
+    STAMP_YIELDS = 8           # see keys/delete_wins.pxd
+    STAMP_ORDERED = 16         # with it: an ordered command's own write
+    STAMP_SUPERSEDES = 32      # the origin's earlier updates of the key are defeated
+    STAMP_FLAGS = 60
 
 cdef enum PartTag:
     PART_REGISTER = 1
@@ -40,6 +44,7 @@ cdef enum RegisterFlag:
     REGISTER_TOMBSTONE = 1
     REGISTER_EXPIRED = 2       # the write named by `over` ended at its deadline: a tombstone with that very dot
     REGISTER_FOLD = 4          # alone: a fold of bit writes; its rank follows the value, and is the part's `after`
+    REGISTER_RANKED_END = 7    # REGISTER_EXPIRED of a yielding write, with its rank in the same place
 
 cdef enum ElementFlag:
     ELEMENT_WRITE = 1          # adds a dot (the change's own) with a value
@@ -49,10 +54,11 @@ cdef enum ElementFlag:
 
 cdef struct Change:
     uint8_t flags
+    uint8_t stamp
     Dot dot                    # names this update
     uint64_t previous          # the origin's update of this key before this one; 0: none
     Slice key                  # space byte + key
-    uint64_t basis             # 0: it has no stamp; see keys/delete_wins.pxd
+    uint64_t basis             # 0: nothing defeats it; see keys/delete_wins.pxd
     Dot deleted                # the newest winning delete that its writer had seen, or its own dot if it is one
     Slice parts
     Slice body                 # all of it
@@ -98,13 +104,14 @@ cdef inline int change_parse(Slice body, Change* change) noexcept nogil:
     change.dot.timestamp = get_u64(&r)
     change.previous = get_u64(&r)
     change.key = get_slice(&r)
-    change.basis = change.deleted.origin = change.deleted.timestamp = 0
-    if change.flags == ChangeFlag.CHANGE_STAMPED:
-        change.flags = 0
+    change.stamp = change.basis = change.deleted.origin = change.deleted.timestamp = 0
+    if change.flags & ChangeFlag.CHANGE_STAMPED and not change.flags & ~ChangeFlag.STAMP_FLAGS:
+        change.stamp, change.flags = change.flags, 0
         change.basis = get_u64(&r)
         change.deleted.timestamp = get_varint(&r)
         change.deleted.origin = get_u64(&r) if change.deleted.timestamp else 0
-        r.failed |= change.basis == 0 or not change.deleted.timestamp <= change.basis <= change.dot.timestamp
+        r.failed |= change.basis == 0 and change.stamp != ChangeFlag.CHANGE_STAMPED | ChangeFlag.STAMP_SUPERSEDES
+        r.failed |= not change.deleted.timestamp <= change.basis <= change.dot.timestamp
     if r.failed or change.flags & ~ChangeFlag.KNOWN_CHANGE_FLAGS or change.flags == ChangeFlag.CHANGE_PART:
         return Status.ERR_DECODE
     if change.key.size < 1 or change.key.size > <size_t>MAX_KEY + 1:
@@ -159,6 +166,7 @@ cdef void floor_at(const uint8_t* floors, size_t index, Row* row) noexcept nogil
 cdef int put_change(Buffer* into, uint8_t flags, Dot dot, uint64_t previous, Slice key) noexcept nogil
 cdef int put_stamp(Buffer* header, uint64_t basis, Dot deleted) noexcept nogil   # a buffer with only a delta's header
 cdef int put_register(Buffer* into, uint8_t flags, Dot over, Slice value) noexcept nogil
+cdef int put_register_end(Buffer* into, const Head* head) noexcept nogil     # a tombstone with the register's own dot
 cdef int put_edit(Buffer* into, Dot over, const Patch* patches, size_t count) noexcept nogil
 cdef int put_replacement(Buffer* into, Dot over, uint64_t after) noexcept nogil
 cdef int put_counter(Buffer* into, int64_t total, uint64_t fraction) noexcept nogil

@@ -19,6 +19,7 @@ from everwrite.util.status cimport Status
 
 cdef enum:
     MORE_KINDS = 1      # in a clear's mask, where no kind 0 can be: the bits of the kinds from 16 on follow
+    REGISTER_FLAG_SETS = 0b10011011     # bit n: a register's part may have the flags n
 
 
 cdef int _counted(Reader* r, size_t width, const uint8_t** items, size_t* count) noexcept nogil:
@@ -55,8 +56,8 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         part.over.origin = get_u64(r)
         part.over.timestamp = get_u64(r)
         part.value = get_slice(r)
-        part.after = get_u64(r) if part.flags == RegisterFlag.REGISTER_FOLD else 0
-        if part.flags > 4 or part.flags == RegisterFlag.REGISTER_EXPIRED or part.value.size > MAX_VALUE:
+        part.after = get_u64(r) if part.flags & RegisterFlag.REGISTER_FOLD else 0
+        if part.flags > 7 or not REGISTER_FLAG_SETS >> part.flags & 1 or part.value.size > MAX_VALUE:
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_COUNTER:
         part.total = <int64_t>get_u64(r)
@@ -273,6 +274,13 @@ cdef int put_register(Buffer* into, uint8_t flags, Dot over, Slice value) noexce
     return (
         put_u8(into, PartTag.PART_REGISTER) | put_u8(into, flags) | put_dot(into, over) | put_slice(into, value)
     )
+
+
+cdef int put_register_end(Buffer* into, const Head* head) noexcept nogil:
+    cdef Slice none = slice_of(NULL, 0)
+    if head.yields:
+        return put_register(into, RegisterFlag.REGISTER_RANKED_END, head.dot, none) or put_u64(into, head.rank)
+    return put_register(into, RegisterFlag.REGISTER_TOMBSTONE | RegisterFlag.REGISTER_EXPIRED, head.dot, none)
 
 
 cdef int put_edit(Buffer* into, Dot over, const Patch* patches, size_t count) noexcept nogil:

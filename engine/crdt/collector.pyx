@@ -15,9 +15,9 @@ from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, Element, Head, Row,
-    element_decode, element_encode, element_free, element_init, element_key, head_deadline, head_decode, head_encode,
-    head_free, head_init, is_element_kind, put_entry_key, row_live,
+    ELEMENT_KINDS, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, YIELD_MARK, Element, Head,
+    Row, element_decode, element_encode, element_free, element_init, element_key, head_deadline, head_decode,
+    head_encode, head_free, head_init, is_element_kind, put_entry_key, row_live,
 )
 from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes, shows_missed_ttl
 from everwrite.storage.block_cache cimport BlockCache
@@ -39,11 +39,19 @@ cdef enum:
     SKIPPED_MARKERS_MAX = 4096   # in the search for a collection's first element
 
 
+cdef inline bint _remembers_defeat(const Head* head, const Row* row, const Vector* horizon) noexcept nogil:
+    """A yielding origin's next update may overtake the write that has defeated it, and must then announce that."""
+    return row.basis & YIELD_MARK and head.has_register and not vector_covers(
+        horizon, head.dot.origin, head.dot.timestamp
+    )
+
+
 cdef bint _is_redundant(const Head* head, const Row* row, const Vector* horizon) noexcept nogil:
     """Whether the horizon says all that the row says. The dots in a head must stay inside its own rows."""
     return not (
         row.counter
         or row.floor
+        or _remembers_defeat(head, row, horizon)
         or not vector_covers(horizon, row.origin, max(row.context, row.seen))
         or (head.has_register and row.origin == head.dot.origin)
         or (head.has_expiry and row.origin == head.expiry_dot.origin)
@@ -277,7 +285,9 @@ cdef class Collector(CompactionFilter):
             if row.seen and vector_covers(self.horizon, row.origin, row.seen):
                 row.seen = 0
                 changed = True
-            if row.basis and vector_covers(self.horizon, row.origin, row.context):
+            if row.basis and vector_covers(self.horizon, row.origin, row.context) and not _remembers_defeat(
+                &self.head, row, self.horizon
+            ):
                 row.basis, changed = 0, True
             if not _is_redundant(&self.head, row, self.horizon):
                 self.head.rows[kept] = row[0]

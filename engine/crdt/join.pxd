@@ -33,7 +33,9 @@ cdef bint seen_covers(const Seen* seen, Dot dot) noexcept nogil
 cdef int join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t there) noexcept nogil
 # Rows of a head, which carry its context, or those that a delta brings, which carry none.
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil
-cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank=*) noexcept nogil
+cdef int join_register(
+    Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank, bint yields
+) noexcept nogil
 cdef int join_expiry(Head* mine, Dot dot, long long deadline, int condition=*) noexcept nogil
 # The newer one stays, and the other is returned. The caller has to remove that one's writes from the elements.
 cdef Replacement join_replacement(Head* mine, Replacement theirs) noexcept nogil

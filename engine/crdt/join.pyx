@@ -6,7 +6,8 @@ from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.ttl.lifetimes cimport add_ttl_write, join_lifetimes, newest_ttl_write
 from everwrite.crdt.state cimport (
-    Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, rows_find, rows_insert,
+    Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, head_is_fold, rows_find,
+    rows_insert,
 )
 from everwrite.crdt.ttl.ttl_writes cimport add_reset_context, join_ttl_write, join_ttl_writes
 from everwrite.util.coding cimport Slice
@@ -111,16 +112,24 @@ cdef int _join_element_rows(
     return outcome
 
 
-cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank=0) noexcept nogil:
+cdef inline void _end_register(Head* head) noexcept nogil:
+    head.tombstone, head.value.size, head.rank = True, 0, head.rank if head.yields else 0
+
+
+cdef int join_register(
+    Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank, bint yields
+) noexcept nogil:
     """The newer dot wins. With the same dot, the tombstone does: the write ended at its deadline.
 
     `over` is the write that the incoming one replaced (0, 0: none): when that isn't what
     stands here, the two were concurrent, and the loser's dot is kept for the curious.
-    A fold competes with its `rank` first, and is no conflict.
+    A fold and a write that `yields` compete with their `rank` first. A fold is no conflict.
     """
     cdef int order
     cdef int outcome
     cdef uint64_t held = mine.rank or mine.dot.timestamp, given = rank or dot.timestamp
+    if not rank:
+        mine.overwritten = max(mine.overwritten, dot.timestamp)
     if not mine.has_register:
         order = -1
     else:
@@ -129,12 +138,11 @@ cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot ove
             order = 1 if held > given else -1
     if order == 0:
         if tombstone and not mine.tombstone:
-            mine.tombstone = True
-            mine.value.size = mine.rank = 0
+            _end_register(mine)
             return Outcome.CHANGED
         return Outcome.UNCHANGED
     outcome = Outcome.CHANGED if order < 0 else Outcome.UNCHANGED
-    if mine.has_register and mine.dot.origin != dot.origin and not (mine.rank or rank):
+    if mine.has_register and mine.dot.origin != dot.origin and not (head_is_fold(mine) or (rank and not yields)):
         if order > 0:
             outcome |= Outcome.CONFLICT
             if not mine.has_lost or dot_compare(dot, mine.lost) > 0:
@@ -146,7 +154,7 @@ cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot ove
             mine.lost = mine.dot
     if order < 0:
         mine.has_register = True
-        mine.dot, mine.rank = dot, rank
+        mine.dot, mine.rank, mine.yields = dot, rank, yields
         mine.tombstone = tombstone
         mine.value = value
         if tombstone:
@@ -186,21 +194,20 @@ cdef int _join_registers(Head* mine, const Head* theirs) noexcept nogil:
     none.origin = 0
     none.timestamp = 0
     if mine.has_register and theirs.has_register and dot_compare(mine.dot, theirs.dot) == 0:
-        return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none, theirs.rank)
+        return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none, theirs.rank, theirs.yields)
     if seen_there and (seen_here or not theirs.has_register):
         # Its tombstone stays: what is concurrent with it and older must not show here.
         if seen_here and dot_compare(theirs.dot, mine.dot) > 0:
-            mine.dot = theirs.dot
+            mine.dot, mine.rank, mine.yields = theirs.dot, theirs.rank, theirs.yields
         elif mine.tombstone:
             return Outcome.UNCHANGED
-        mine.tombstone = True
-        mine.value.size = mine.rank = 0
+        _end_register(mine)
         return Outcome.CHANGED
     if not theirs.has_register or seen_here:
         return Outcome.UNCHANGED
     if seen_there:
         mine.has_register = False
-    return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none, theirs.rank)
+    return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none, theirs.rank, theirs.yields)
 
 
 cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
@@ -251,6 +258,7 @@ cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     if (mine.has_lifetimes or theirs.has_lifetimes) and (status := _join_records(mine, theirs)) < 0:
         return status
     outcome |= _join_registers(mine, theirs)
+    mine.overwritten = max(mine.overwritten, theirs.overwritten)
     if (status := _join_deadlines(mine, theirs)) < 0:
         return status
     outcome |= status
@@ -304,7 +312,7 @@ cdef int join_element(
     mine.size = kept
     for i in range(theirs.size):
         if not _has_dot(mine, theirs.dots[i].dot) and not _covers(context, context_size, theirs.dots[i].dot):
-            if element_add_dot(mine, theirs.dots[i].dot, theirs.dots[i].value) < 0:
+            if element_add_dot(mine, theirs.dots[i].dot, theirs.dots[i].value, theirs.dots[i].yields) < 0:
                 return Status.ERR_MEMORY
             outcome |= Outcome.CHANGED
     status = _join_element_rows(mine, context, context_size, theirs, seen)

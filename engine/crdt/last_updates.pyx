@@ -32,7 +32,7 @@ cdef uint64_t _newest_addition(const Head* head) noexcept nogil:
 
 cdef uint64_t newest_client_update(const Head* head) noexcept nogil:
     # The node itself folds bit writes and removes expired fields, and the context includes that.
-    cdef bint is_folded = head.has_register and not head.tombstone and head.rank != 0
+    cdef bint is_folded = head.has_register and not head.tombstone and head.rank != 0 and not head.yields
     cdef bint has_own_updates = is_folded
     cdef uint64_t newest = _newest_addition(head)
     cdef size_t i

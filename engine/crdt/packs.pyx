@@ -4,7 +4,8 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport (
-    PACK_HEADER, Element, Pack, element_add_dot, element_clear, element_decode, element_encode,
+    PACK_HEADER, Element, ElementDot, Pack, element_add_dot, element_clear, element_decode, element_encode,
+    stored_timestamp, stored_write,
 )
 from everwrite.storage.sorted_run cimport RunRecord, run_find, run_read
 from everwrite.util.coding cimport (
@@ -30,11 +31,11 @@ cdef int pack_decode(const uint8_t* header, Slice value, Element* element) noexc
     value = slice_of(r.at, reader_left(&r))
     if form == 0:
         return Status.ERR_DECODE if r.failed else element_decode(element, value)
-    cdef Dot dot = Dot(load_u64(header), load_u64(header + 8) + form - 1)
+    cdef ElementDot write = stored_write(load_u64(header), load_u64(header + 8) + form - 1, value)
     element_clear(element)
     if element.capacity == 0:
-        return element_add_dot(element, dot, value)
-    element.dots[0].dot, element.dots[0].value, element.size = dot, value, 1
+        return element_add_dot(element, write.dot, value, write.yields)
+    element.dots[0], element.size = write, 1
     return Status.OK
 
 
@@ -49,6 +50,8 @@ cdef bint _uses_base(Slice pack) noexcept nogil:
 
 cdef int pack_encode(Buffer* pack, const Element* element, Buffer* into) noexcept nogil:
     cdef Dot dot = element.dots[0].dot if element.size else Dot(element.rows[0].origin, element.rows[0].counter)
+    if element.size:
+        dot.timestamp = stored_timestamp(element.dots)
     if pack.size == 0 and (put_u64(pack, dot.origin) or put_u64(pack, dot.timestamp) or put_u8(pack, 0)):
         return Status.ERR_MEMORY
     cdef bint is_write = element.size == 1 and element.row_count == 0

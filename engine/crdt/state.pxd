@@ -13,6 +13,8 @@ from everwrite.util.fixed_point cimport fixed_t
 cdef extern from *:
     # Marks the `fraction` of a row that includes a float increment.
     const uint64_t DECIMAL_ROW "((uint64_t)1 << 63)"
+    # Marks the basis of a yielding row, and the stored timestamps of yielding writes; see keys/delete_wins.pxd.
+    const uint64_t YIELD_MARK "((uint64_t)1 << 63)"
     # Sums of many 64-bit contributions, before they are brought back to 64 bits.
     ctypedef long long wide_t "__int128"
 
@@ -188,7 +190,9 @@ cdef struct Head:
     bint has_register
     bint tombstone
     Dot dot                 # the register's
-    uint64_t rank           # of a fold of bit writes: the timestamp with which it competes; 0: it is none
+    uint64_t rank           # of a fold of bit writes or a yielding write: the timestamp with which it competes; else 0
+    bint yields             # the register's write does; its tombstone keeps the rank
+    uint64_t overwritten    # the timestamp of the newest SET or delete that does not yield; a fold forgets it
     Slice value             # borrowed from the bytes it was decoded from
     bint has_expiry
     Dot expiry_dot
@@ -215,10 +219,11 @@ cdef struct Head:
 cdef struct ElementDot:
     Dot dot
     Slice value
+    bint yields
 
 
 cdef struct Element:
-    # dots: the writes of this element that nothing has removed, sorted by dot.
+    # dots: the writes of this element that nothing has removed: first those that yield, and else sorted by dot.
     # rows: counter contributions of a map field (their `context` is unused), sorted by origin.
     ElementDot* dots
     size_t size
@@ -265,9 +270,13 @@ cdef inline bint head_evicted(const Head* head) noexcept nogil:
     return head.ttl_count != 0 and head.ttls[0].condition == TTL_EVICTED and head.deadline == head.ttls[0].deadline
 
 
+cdef inline bint head_is_fold(const Head* head) noexcept nogil:
+    return head.rank != 0 and not head.yields
+
+
 cdef inline Dot head_write_dot(const Head* head) noexcept nogil:
     """When the register counts as written: a fold repeats an earlier write."""
-    return Dot(0, head.rank) if head.rank else head.dot
+    return Dot(0, head.rank) if head_is_fold(head) else head.dot
 
 
 cdef inline bint head_is_cleared(const Head* head, int kind) noexcept nogil:
@@ -353,6 +362,14 @@ cdef inline bint head_expired(const Head* head, int64_t now_ms) noexcept nogil:
     return deadline != 0 and deadline <= now_ms
 
 
+cdef inline uint64_t stored_timestamp(const ElementDot* write) noexcept nogil:
+    return write.dot.timestamp | (YIELD_MARK if write.yields else 0)
+
+
+cdef inline ElementDot stored_write(uint64_t origin, uint64_t timestamp, Slice value) noexcept nogil:
+    return ElementDot(Dot(origin, timestamp & ~YIELD_MARK), value, timestamp >= YIELD_MARK)
+
+
 cdef inline void element_clear(Element* element) noexcept nogil:
     element.size = 0
     element.row_count = 0
@@ -375,7 +392,7 @@ cdef void element_init(Element* element) noexcept nogil
 cdef void element_free(Element* element) noexcept nogil
 cdef int element_decode(Element* element, Slice stored) noexcept nogil
 cdef int element_encode(const Element* element, Buffer* into) noexcept nogil
-cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil
+cdef int element_add_dot(Element* element, Dot dot, Slice value, bint yields=*) noexcept nogil
 cdef bint encoded_element_live(Slice stored) noexcept nogil      # also if it cannot be decoded
 
 # What a register or field shows: the text of its newest write, or base + increments as decimal text.

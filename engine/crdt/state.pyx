@@ -25,7 +25,7 @@ from everwrite.util.status cimport Status
 cdef enum HeadFlag:
     HAS_REGISTER = 1
     IS_TOMBSTONE = 2
-    IS_FOLD = 2            # without HAS_REGISTER: a live register with a rank
+    IS_RANKED = 2          # without HAS_REGISTER: a register with a rank
     HAS_EXPIRY = 4
     HAS_ROWS = 8           # else the context is exactly the register's dot
     HAS_COLLECTIONS = 16
@@ -34,6 +34,12 @@ cdef enum HeadFlag:
     HAS_DELETED = 128
     HAS_RANKS = 128        # of a collection's kind
     IS_PACKED = 64         # likewise
+
+cdef enum RankFlag:
+    # In the top bits of a stored rank.
+    RANK_YIELDS = 2
+    RANK_TOMBSTONE = 1
+    RANK_BITS = 62
 
 cdef enum RowFlag:
     HAS_COUNTER = 1
@@ -421,10 +427,15 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
         head.has_register = True
         head.tombstone = (flags & HeadFlag.IS_TOMBSTONE) != 0
         head.dot = _get_dot(&r)
-    elif flags & HeadFlag.IS_FOLD:
+        head.overwritten = head.dot.timestamp
+    elif flags & HeadFlag.IS_RANKED:
         head.has_register = True
         head.dot = _get_dot(&r)
         head.rank = get_u64(&r)
+        if head.rank >> RANK_BITS & RANK_YIELDS:
+            head.yields, head.tombstone = True, head.rank >> RANK_BITS & RANK_TOMBSTONE
+            head.rank &= (<uint64_t>1 << RANK_BITS) - 1
+            head.overwritten = get_varint(&r)
         r.failed |= not 0 < head.rank <= head.dot.timestamp
     if flags & HeadFlag.HAS_EXPIRY:
         head.has_expiry = True
@@ -461,9 +472,10 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
 
 cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
     cdef uint8_t flags = 0
+    cdef uint64_t rank_flags = RANK_YIELDS | RANK_TOMBSTONE * (head.tombstone != 0) if head.yields else 0
     cdef int failed
     if head.has_register:
-        flags |= HeadFlag.IS_FOLD if head.rank else HeadFlag.HAS_REGISTER
+        flags |= HeadFlag.IS_RANKED if head.rank else HeadFlag.HAS_REGISTER
         if head.tombstone:
             flags |= HeadFlag.IS_TOMBSTONE
     if head.has_expiry:
@@ -491,7 +503,9 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
     if head.has_register:
         failed |= _put_dot(into, head.dot)
         if head.rank:
-            failed |= put_u64(into, head.rank)
+            failed |= put_u64(into, head.rank | rank_flags << RANK_BITS)
+        if head.yields:
+            failed |= put_varint(into, head.overwritten)
     if head.has_expiry:
         failed |= _put_dot(into, head.expiry_dot)
         failed |= _encode_ttls(head, into) if head.ttl_count else put_u64(into, <uint64_t>head.deadline)
@@ -554,11 +568,13 @@ cdef void element_free(Element* element) noexcept nogil:
     memset(element, 0, sizeof(Element))
 
 
-cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil:
+cdef int element_add_dot(Element* element, Dot dot, Slice value, bint yields=False) noexcept nogil:
     cdef size_t at = 0
     cdef size_t capacity
     cdef ElementDot* grown
-    while at < element.size and dot_compare(element.dots[at].dot, dot) < 0:
+    while at < element.size and (
+        element.dots[at].yields if element.dots[at].yields != yields else dot_compare(element.dots[at].dot, dot) < 0
+    ):
         at += 1
     if at < element.size and dot_compare(element.dots[at].dot, dot) == 0:
         return Status.OK
@@ -571,35 +587,36 @@ cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil:
         element.capacity = capacity
     if at < element.size:
         memmove(&element.dots[at + 1], &element.dots[at], (element.size - at) * sizeof(ElementDot))
-    element.dots[at].dot = dot
-    element.dots[at].value = value
+    element.dots[at] = ElementDot(dot, value, yields)
     element.size += 1
     return Status.OK
+
+
+cdef inline ElementDot _get_write(Reader* r) noexcept nogil:
+    cdef Dot dot = _get_dot(r)
+    return stored_write(dot.origin, dot.timestamp, get_slice(r))
 
 
 cdef int element_decode(Element* element, Slice stored) noexcept nogil:
     cdef Reader r = reader_of(stored)
     cdef uint64_t count = get_varint(&r)
     cdef uint64_t _i
-    cdef Dot dot
-    cdef Slice value
+    cdef ElementDot write
     cdef int status
     element_clear(element)
     if count == 1 and element.capacity:
         # Most elements are one write and no rows, and scans decode little else.
-        element.dots[0].dot = _get_dot(&r)
-        element.dots[0].value = get_slice(&r)
+        element.dots[0] = _get_write(&r)
         if r.failed:
             return Status.ERR_DECODE
         element.size, count = 1, 0
         if reader_left(&r) == 1 and r.at[0] == 0:
             return Status.OK
     for _i in range(count):
-        dot = _get_dot(&r)
-        value = get_slice(&r)
+        write = _get_write(&r)
         if r.failed:
             return Status.ERR_DECODE
-        if element_add_dot(element, dot, value) < 0:
+        if element_add_dot(element, write.dot, write.value, write.yields) < 0:
             return Status.ERR_MEMORY
     status = _decode_rows(&element.rows, &element.row_count, &element.row_capacity, False, &r)
     if status == Status.OK and reader_left(&r):
@@ -611,7 +628,7 @@ cdef int element_encode(const Element* element, Buffer* into) noexcept nogil:
     cdef size_t i
     cdef int failed = put_varint(into, element.size)
     for i in range(element.size):
-        failed |= _put_dot(into, element.dots[i].dot)
+        failed |= _put_dot(into, Dot(element.dots[i].dot.origin, stored_timestamp(&element.dots[i])))
         failed |= put_slice(into, element.dots[i].value)
     failed |= _encode_rows(element.rows, element.row_count, False, into)
     return Status.ERR_MEMORY if failed else Status.OK

@@ -230,7 +230,10 @@ def delete(document: JsonDocument, path: Path) -> int:
     """Remove the matches, and count the outermost. An emptied root is removed with its key."""
     nodes = _outermost(path.query.find(document))
     root = nodes[0].parent if nodes and all(node.depth == 1 for node in nodes) else None
-    document.remove(nodes if root is None or document.is_longer(root, len(nodes)) else [root])
+    if root is None or document.is_longer(root, len(nodes)):
+        document.remove(nodes)
+    else:
+        document.remove([root], emptied=True)
     return len(nodes)
 
 

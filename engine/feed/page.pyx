@@ -7,8 +7,8 @@ from zlib import crc32
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
-    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change,
-    Part, is_edit, is_eviction, part_next,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE,
+    STAMP_YIELDS, Change, Part, is_edit, is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
@@ -32,7 +32,7 @@ from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, Slice, empty_slice, put_bytes, reader_of, slice_of
-from everwrite.util.status cimport Status, check, fault_corrupt
+from everwrite.util.status cimport Status, check
 
 from everwrite.feed import cursor, events
 from everwrite.types.table import EVENT_NAMES
@@ -108,7 +108,9 @@ cdef class Page:
         if change.flags & CHANGE_FULL_STATE:
             self._note_preview()
             return self._emit_whole(kind)
-        if is_defeated(head, change) and not self._is_later(head.deleted):
+        if is_defeated(head, change) and not (
+            self._is_later(head.deleted) or (change.stamp & STAMP_YIELDS and self._is_later(head.dot))
+        ):
             self._note_preview()
             return self._emit_whole(kind)
         _read_effects(change, &does)
@@ -343,7 +345,9 @@ cdef class Page:
         cdef dict ttls = {}
         # A stamped write may also be gone because an earlier delete, collected by now, has defeated it.
         cdef bint is_history = change.dot.timestamp > self.floor and (
-            not change.basis or self._is_later(self.keys.head.deleted)
+            not change.basis or self._is_later(self.keys.head.deleted) or (
+                change.stamp & STAMP_YIELDS and change.dot.timestamp > max(self.keys.defeated_upto, self.keys.opened_at)
+            )
         )
         if change.dot.timestamp <= self.floor:
             self._note_preview(self.floor)
@@ -513,8 +517,7 @@ cdef int _open_elements(Keyspace keys, int kind, Slice start, Walk* walk) except
 cdef bint _next_element(Keyspace keys, Walk* walk, Slice* name) except -1:
     """Load the next live element; False at the end."""
     while check(walk_next(walk, keys.lsm, name)):
-        if walk_element(walk, keys.lsm, &keys.element) < 0:
-            check(fault_corrupt(b"key state", 0, b"an element can't be decoded"))
+        check(walk_element(walk, keys.lsm, &keys.element))
         if element_live(&keys.element):
             return True
     return False

@@ -286,9 +286,9 @@ cdef class TablePatch:
         return self.keys.lsm.manifest
 
     @property
-    def has_lifetimes(self):
-        """Whether a rebuilt key has had a lifetime record, which release 0.5 cannot read."""
-        return self.keys.lsm.format_version >= manifests.VERSION_LIFETIMES
+    def format_version(self):
+        """The manifest version that the rebuilt keys need."""
+        return self.keys.lsm.format_version
 
     def summary(self):
         """A checkpoint of the scratch store. After `add_totals`, its digest and counts cover all keys."""

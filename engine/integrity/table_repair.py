@@ -319,8 +319,9 @@ class TableRepair:
             infos.append(replace(info, number=number))
             number += 1
         self._files.sync_folder(place(self._path, "tables"))
-        # The copies may bring the store's first lifetime record.
-        version = manifests.VERSION_LIFETIMES if self._patch.has_lifetimes else self._manifest.version
+        # The copies may bring the store's first lifetime record or yielding write.
+        version = self._patch.format_version
+        version = max(version if version > manifests.VERSION else 0, self._manifest.version)
         manifest = manifests.Manifest(tuple(infos), number, msgpack.packb(checkpoint), version)
         if self._live:
             self._live.install(manifest, checkpoint["clock"], self.positions)

@@ -151,6 +151,8 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
 cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice content) noexcept nogil:
     cdef bint cut = content.size > CONTENT_BYTES_MAX or (content.size == 0 and not TRAITS[kind].rights)
     cdef Dot winner = keys.head.deleted if rule == RULE_DELETE else keys.head.replacement.dot
+    if winner.timestamp == 0:
+        winner = keys.head.dot      # a yielding origin has lost
     cdef Written won = Written(winner, True, slice_of(NULL, 0))
     cdef Written lost = Written(loser, False, won.value if cut else content)
     return _note(&keys.notes, buffer_slice(&keys.key), rule, kind, keys.clock.now_ms(), &won, &lost, cut)

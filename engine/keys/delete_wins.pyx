@@ -1,26 +1,41 @@
 """Stamping updates, and removing those that a winning delete has defeated; see delete_wins.pxd."""
 
-from libc.stdint cimport UINT64_MAX, uint64_t
+from libc.stdint cimport UINT64_MAX, uint8_t, uint64_t
+from libc.string cimport memmove
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, PART_REGISTER, Change, Part, dot_at, is_eviction, part_next, put_dot, put_stamp,
+    CHANGE_FULL_STATE, CHANGE_STAMPED, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_REGISTER,
+    PART_REPLACEMENT, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_SUPERSEDES, STAMP_YIELDS, Change, Part, change_parse,
+    dot_at, is_eviction, part_next, put_dot, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_BLOOM, KIND_HYPERLOGLOG, SPACE_USER, Head, Replacement, Row, head_context, head_count,
-    head_find, head_row, reset_row, rows_find,
+    ELEMENT_KINDS, KIND_BITS, KIND_BLOOM, KIND_HYPERLOGLOG, SPACE_USER, YIELD_MARK, Head, Replacement, Row,
+    head_context, head_count, head_expired, head_find, head_is_fold, head_kind, head_row, reset_row, rows_find,
 )
 from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_of
+from everwrite.util.coding cimport Reader, Slice, buffer_reserve, buffer_slice, reader_of, store_u64
 from everwrite.util.status cimport Status
+
+cdef enum:
+    LEAST_STAMP_BYTES = 9   # a basis, and no delete
+
+cdef enum Effect:
+    ADDS = 1                # content
+    OVERWRITES = 2          # it is a SET or a delete
+    REPLACES = 4            # it is the record of a replacement
 
 
 cdef inline bint _has_unstable_delete(Keyspace keys) noexcept nogil:
     cdef Dot deleted = keys.head.deleted
     return deleted.timestamp != 0 and not vector_covers(keys.key_horizon(), deleted.origin, deleted.timestamp)
+
+
+cdef inline bint _is_row_stable(Keyspace keys, const Row* row) noexcept nogil:
+    return vector_covers(keys.key_horizon(), row.origin, row.context)
 
 
 cdef void forget_stable_delete(Keyspace keys) noexcept nogil:
@@ -45,7 +60,7 @@ cdef bint stamps_writes(Keyspace keys) noexcept nogil:
         or keys.evictions_win(keys.loaded_key())
         or has_shared_sketch(keys)
         or _has_unstable_delete(keys)
-        or (own != NULL and own.basis != 0 and not vector_covers(keys.key_horizon(), own.origin, own.context))
+        or (own != NULL and 0 < own.basis < YIELD_MARK and not _is_row_stable(keys, own))
     )
 
 
@@ -60,22 +75,114 @@ cdef uint64_t stamp_basis(Keyspace keys, Slice entry_key, bint creates) noexcept
     return max(basis, keys.policies_since) if creates else basis
 
 
+cdef uint64_t _seen_basis(Keyspace keys, uint8_t stamp) noexcept nogil:
+    cdef uint64_t basis = 1
+    cdef const Row* row
+    cdef size_t i
+    # A register is newer than any collected delete. Two homes then give its updates one rank, and the later one wins.
+    if not (stamp & STAMP_ORDERED and keys.head.has_register):
+        basis = stamp_basis(keys, buffer_slice(&keys.key), keys.head.size == 0)
+    for i in range(keys.head.size):
+        row = &keys.head.rows[i]
+        # A later leader or home continues the order of the earlier ones.
+        if row.origin == keys.own_origin or (stamp & STAMP_ORDERED and row.basis & YIELD_MARK):
+            basis = max(basis, row.basis & ~YIELD_MARK)
+        # A copied state has its source's horizon in its rows, which bound the floor for this key.
+        basis = max(basis, min(keys.policies_since, row.basis & ~YIELD_MARK or row.context))
+    if stamp & STAMP_ORDERED:
+        basis = max(basis, keys.head.rank)
+    return max(basis, overwritten_at(&keys.head) if stamp else keys.head.deleted.timestamp)
+
+
 cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
     cdef Dot deleted = keys.head.deleted
-    cdef uint64_t basis = max(deleted.timestamp, stamp_basis(keys, buffer_slice(&keys.key), keys.head.size == 0))
-    cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
-    cdef size_t i
-    if own != NULL:
-        basis = max(basis, own.basis)
-    # A copied state has its source's horizon in its rows, which bound the floor for this key.
-    for i in range(keys.head.size):
-        basis = max(basis, min(keys.policies_since, keys.head.rows[i].basis or keys.head.rows[i].context))
+    cdef uint64_t basis = _seen_basis(keys, 0)
     # A takeover could void an uncommitted delete, and keep an unordered update that spreads it.
     if not _has_unstable_delete(keys) or (
         not keys.clock.ordering and keys.uncommitted.has(keys.placement, deleted, buffer_slice(&keys.key))
     ):
         deleted = Dot(0, 0)
     return put_stamp(&keys.delta, min(basis, dot.timestamp), deleted)
+
+
+cdef int _effects_of(const Change* change) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    while part_next(&r, &part) == 1:
+        if part.tag == PART_REGISTER and part.flags == REGISTER_TOMBSTONE:
+            # The tombstone of a replacement belongs to the updates before it, and must not defeat them.
+            return REPLACES if part_next(&r, &part) == 1 and part.tag == PART_REPLACEMENT else OVERWRITES
+        if part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags == 0):
+            return OVERWRITES | ADDS
+        if part.tag == PART_COUNTER or (part.tag == PART_ELEMENT and part.flags):
+            return ADDS
+    return 0
+
+
+cdef bint _may_meet_late_delete(Keyspace keys) noexcept nogil:
+    """Whether a delete of the absent key's earlier value may still arrive. Not if this command has deleted it."""
+    cdef const Head* head = &keys.head
+    cdef size_t i
+    if keys.atomic and head.yields and head.tombstone and head.dot.origin == keys.own_origin:
+        if head.dot.timestamp > keys.counts.timestamp:
+            return False
+    for i in range(head.size):
+        if not _is_row_stable(keys, &head.rows[i]):
+            return True
+    return head_kind(head) != 0
+
+
+cdef bint _has_open_replacement(Keyspace keys) noexcept nogil:
+    """Whether a late delete may defeat this origin's replacement, which a new basis would save at some replicas."""
+    cdef Dot dot = keys.head.replacement.dot
+    return dot.origin == keys.own_origin and not vector_covers(keys.key_horizon(), dot.origin, dot.timestamp)
+
+
+cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef const Row* own = rows_find(head.rows, head.size, keys.own_origin)
+    cdef Change change
+    change_parse(buffer_slice(&keys.delta), &change)
+    if change.flags or change.stamp > CHANGE_STAMPED or change.key.data[0] != SPACE_USER:
+        return Status.OK
+    if _is_winning_delete(&change):
+        return Status.OK
+    cdef int effects = _effects_of(&change)
+    cdef bint creates = effects & ADDS and (not head_kind(head) or head_expired(head, keys.clock.now_ms()))
+    cdef uint8_t stamp = STAMP_SUPERSEDES if has_yielded(head, own) else 0
+    # A winning delete could remove a plain write that has already defeated this one at some replicas.
+    cdef bint deletes_win = _has_unstable_delete(keys) or has_shared_sketch(keys)
+    cdef bint continues = not (stamp or creates or effects & OVERWRITES) and own != NULL and (
+        own.basis & YIELD_MARK and not _is_row_stable(keys, own)
+    )
+    if effects and (restores or keys.yields_in(keys.loaded_key())) and not deletes_win:
+        stamp |= STAMP_YIELDS | STAMP_ORDERED
+    elif continues:
+        stamp = STAMP_YIELDS
+    if stamp & STAMP_YIELDS:
+        # Another home's basis would shield this origin's earlier updates only where a late delete has yet to arrive.
+        change.basis = min(_seen_basis(keys, STAMP_YIELDS if continues else stamp), change.dot.timestamp)
+        # A concurrent fold of the old bits would beat the inherited rank.
+        if not _has_open_replacement(keys) and (
+            (creates and not restores and _may_meet_late_delete(keys))
+            or (effects & OVERWRITES and (head_is_fold(head) or head_find(head, KIND_BITS) != NULL))
+        ):
+            change.basis = change.dot.timestamp
+    return _restamp_delta(keys, &change, stamp) if stamp else Status.OK
+
+
+cdef int _restamp_delta(Keyspace keys, const Change* change, uint8_t flags) noexcept nogil:
+    cdef size_t at = change.key.data + change.key.size - keys.delta.data
+    if not change.stamp:
+        if buffer_reserve(&keys.delta, LEAST_STAMP_BYTES) < 0:
+            return Status.ERR_MEMORY
+        memmove(keys.delta.data + at + LEAST_STAMP_BYTES, keys.delta.data + at, change.parts.size)
+        keys.delta.data[at + LEAST_STAMP_BYTES - 1] = 0
+        keys.delta.size += LEAST_STAMP_BYTES
+        keys.large_at += LEAST_STAMP_BYTES
+    keys.delta.data[0] = CHANGE_STAMPED | flags
+    store_u64(keys.delta.data + at, change.basis)
+    return Status.OK
 
 
 cdef inline bint _journals_losers(Keyspace keys) noexcept nogil:
@@ -90,12 +197,25 @@ cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint jo
         if journals and not head.tombstone and _journals_losers(keys):
             status = note_defeated_register(keys, head, winner)
         head.has_register = head.tombstone = False
-        head.dot, head.rank, head.value.size = Dot(0, 0), 0, 0
-    status = status or prune_ttl_writes(head, Dot(row.origin, UINT64_MAX))
+        head.dot, head.rank, head.yields, head.overwritten, head.value.size = Dot(0, 0), 0, False, 0, 0
+    return status or prune_ttl_writes(head, Dot(row.origin, UINT64_MAX)) or _defeat_updates(keys, head, row)
+
+
+cdef int _defeat_updates(Keyspace keys, Head* head, Row* row) noexcept nogil:
+    """All but the register and the TTL. A TTL may have displaced another at only some replicas, so it never yields."""
     if head.replacement.dot.origin == row.origin:
         head.replacement.dot = Dot(0, 0)
     reset_row(row)
-    return Status.ERR_MEMORY if put_dot(&keys.defeated, Dot(row.origin, row.context)) else status
+    return Status.ERR_MEMORY if put_dot(&keys.defeated, Dot(row.origin, row.context)) else Status.OK
+
+
+cdef int defeat_yielding(Keyspace keys, Head* head, uint64_t before, uint64_t after) noexcept nogil:
+    cdef int status = Status.OK
+    cdef size_t i
+    for i in range(head.size):
+        if YIELD_MARK | before <= head.rows[i].basis < YIELD_MARK | after:
+            status = status or _defeat_updates(keys, head, &head.rows[i])
+    return status
 
 
 cdef int _raise_deleted(Keyspace keys, Head* head, Dot deleted, bint journals) noexcept nogil:
@@ -104,7 +224,7 @@ cdef int _raise_deleted(Keyspace keys, Head* head, Dot deleted, bint journals) n
     if dot_compare(deleted, head.deleted) <= 0 or vector_covers(keys.background(), deleted.origin, deleted.timestamp):
         return Status.OK
     for i in range(head.size):
-        if head.rows[i].basis and head.deleted.timestamp <= head.rows[i].basis < deleted.timestamp:
+        if head.rows[i].basis and head.deleted.timestamp <= head.rows[i].basis & ~YIELD_MARK < deleted.timestamp:
             status = status or _defeat_origin(keys, head, &head.rows[i], deleted, journals)
     head.deleted, head.has_lifetimes = deleted, False
     return status
@@ -128,11 +248,17 @@ cdef bint _missed_register(const Head* head, const Change* change) noexcept nogi
 cdef int defeat_before_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef Head* head = &keys.head
     cdef Row* row = <Row*>rows_find(head.rows, head.size, change.dot.origin)
-    if not is_defeated(head, change):
-        return _raise_deleted(keys, head, change.deleted, _missed_register(head, change))
-    if row != NULL and not 0 < row.basis < head.deleted.timestamp:
-        # Its earlier updates were not stamped, but they cannot have seen the delete either.
+    cdef int status = _raise_deleted(keys, head, change.deleted, _missed_register(head, change))
+    cdef bint defeated = is_defeated(head, change)
+    if defeated:
+        keys.defeated_upto = max(keys.defeated_upto, change.dot.timestamp)
+    if status or row == NULL or 0 < row.basis & ~YIELD_MARK < head.deleted.timestamp:
+        return status
+    # Its earlier updates may not be stamped, but they cannot have seen the delete either.
+    if 0 < change.basis < head.deleted.timestamp:
         return _defeat_origin(keys, head, row, head.deleted, False)
+    if (defeated or change.stamp & STAMP_SUPERSEDES) and not has_yielded(head, row):
+        return _defeat_updates(keys, head, row)
     return Status.OK
 
 
@@ -142,7 +268,11 @@ cdef int defeat_before_state(Keyspace keys) noexcept nogil:
     cdef bint missed = (
         dot_compare(mine.dot, theirs.deleted) > 0 or head_context(theirs, mine.dot.origin) < mine.dot.timestamp
     )
-    return _raise_deleted(keys, mine, theirs.deleted, missed) or _raise_deleted(keys, theirs, mine.deleted, False)
+    return (
+        _raise_deleted(keys, mine, theirs.deleted, missed) or _raise_deleted(keys, theirs, mine.deleted, False)
+        or defeat_yielding(keys, mine, overwritten_at(mine), overwritten_at(theirs))
+        or defeat_yielding(keys, theirs, overwritten_at(theirs), overwritten_at(mine))
+    )
 
 
 cdef int defeat_after(Keyspace keys, const Change* change) noexcept nogil:
@@ -152,7 +282,10 @@ cdef int defeat_after(Keyspace keys, const Change* change) noexcept nogil:
     cdef size_t i
     if keys.defeated.size:
         # An update that has overtaken the delete also removes the writes that the delete had seen.
-        keys.notes.wanted = wanted and (is_state or _is_winning_delete(change)) and _journals_losers(keys)
+        if change.basis and not _is_winning_delete(change) or change.stamp & STAMP_SUPERSEDES:
+            keys.notes.wanted = False
+        elif not (has_yielding_rows(&keys.head) or _journals_losers(keys)):
+            keys.notes.wanted = False
         for i in range(keys.defeated.size // sizeof(Dot)):
             if status >= 0:
                 status = discard_writes(keys, Replacement(dot_at(keys.defeated.data, i), 0), ELEMENT_KINDS, RULE_DELETE)
@@ -162,7 +295,7 @@ cdef int defeat_after(Keyspace keys, const Change* change) noexcept nogil:
     row = head_row(&keys.head, change.dot.origin)
     if row == NULL:
         return Status.ERR_MEMORY
-    row.basis = change.basis
+    row.basis = change.basis | (YIELD_MARK if change.stamp & STAMP_YIELDS else 0)
     if is_defeated(&keys.head, change):
         reset_row(row)
     return status

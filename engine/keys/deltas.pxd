@@ -24,6 +24,7 @@ cdef int put_element(
 ) noexcept nogil
 # Write a tombstone to the key that `begin` named, whether or not anything is there; 1.
 cdef int put_tombstone(Keyspace keys, bint may_win=*) noexcept nogil
+cdef int remove_last_elements(Keyspace keys) noexcept nogil    # of the loaded key, as a whole change
 # Remove what was observed of the key that `begin` named, as an eviction; 1.
 cdef int put_eviction(Keyspace keys) noexcept nogil
 # After the removal of a key was too large for one change: reset the increments of its elements in changes of their own,

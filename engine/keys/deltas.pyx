@@ -4,9 +4,9 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint32_t, uint64_t, uint
 from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport (
-    ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_EXPIRED, REGISTER_TOMBSTONE,
-    Change, change_parse, put_bounded_expiry, put_change, put_clear, put_deadline_over, put_dot, put_element_reset,
-    put_expiry, put_floor_fraction, put_floor_list, put_floors, put_register, put_seen, put_stamp,
+    ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_TOMBSTONE, Change,
+    change_parse, put_bounded_expiry, put_change, put_clear, put_deadline_over, put_dot, put_element_reset,
+    put_expiry, put_floor_fraction, put_floor_list, put_floors, put_register, put_register_end, put_seen, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_get, vector_raise
 from everwrite.crdt.element_cursor cimport walk_element
@@ -19,7 +19,9 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.changes.coalescing cimport coalesce_delta
-from everwrite.keys.delete_wins cimport has_shared_sketch, stamp_delta, stamps_writes
+from everwrite.keys.delete_wins cimport (
+    has_shared_sketch, has_yielding_rows, stamp_delta, stamp_yielding, stamps_writes,
+)
 from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.increment_hints cimport lacks_increments
@@ -34,7 +36,7 @@ from everwrite.util.coding cimport (
     store_u64, store_varint,
 )
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
-from everwrite.util.status cimport Status, fault_corrupt, fault_key, last_fault
+from everwrite.util.status cimport Status, fault_key, last_fault
 
 cdef enum:
     # Of the length of a value that `delta` doesn't hold, where `delta` has a zero.
@@ -76,6 +78,8 @@ cdef int _begin_update(Keyspace keys, bint wins) noexcept nogil:
 cdef int delta_end(Keyspace keys) noexcept nogil:
     cdef Change change
     cdef int status = Status.OK
+    if (keys.yields or has_yielding_rows(&keys.head)) and (status := stamp_yielding(keys, False)):
+        return status
     cdef size_t size = keys.delta.size
     cdef size_t grouped = keys.log.group.size + keys.log.borrowed_bytes
     if keys.large.size:
@@ -143,13 +147,9 @@ cdef int _put_kind_resets(Keyspace keys, int kind, size_t bytes_max) noexcept no
     cdef Slice name
     cdef int status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
-    while status >= 0 and keys.delta.size <= bytes_max:
-        status = walk_next(&walk, keys.lsm, &name)
-        if status <= 0:
-            break
-        if walk_element(&walk, keys.lsm, &keys.element) < 0:
-            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-        elif element_has_increments(&keys.element):
+    while status >= 0 and keys.delta.size <= bytes_max and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        status = walk_element(&walk, keys.lsm, &keys.element)
+        if status == Status.OK and element_has_increments(&keys.element):
             status = put_element_reset(&keys.delta, kind, name, &keys.element)
     walk_free(&walk, keys.lsm)
     return min(status, 0)
@@ -246,9 +246,7 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
             status |= _put_lifetime_floor(keys)
     if TRAITS[keep].type_kind != Kind.KIND_STRING and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
-            status |= put_register(
-                &keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, keys.head.dot, empty_slice()
-            )
+            status |= put_register_end(&keys.delta, &keys.head)
         status |= put_floors(&keys.delta, keys.head.rows, keys.head.size)
     mask = head_live_kinds(&keys.head) & ~(1 << keep)
     if TRAITS[keep].expiring:
@@ -311,23 +309,27 @@ cdef bint takes_updates(Keyspace keys) noexcept nogil:
     )
 
 
+cdef int remove_last_elements(Keyspace keys) noexcept nogil:
+    # A tombstone would also defeat the ordered writes that this store has not seen.
+    if keys.is_shared(keys.loaded_key()):
+        return delta_begin(keys) or put_removals(keys, Kind.KIND_NONE) or delta_end(keys)
+    return put_tombstone(keys, False)
+
+
 cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
     # A SERIAL delete that was never accepted may arrive after the writes that have followed it.
     cdef bint wins = not keys.is_serial and (has_shared_sketch(keys) or may_win and keys.delete_wins(keys.loaded_key()))
     # Otherwise concurrent updates survive the delete, and must still expire.
     cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) and not wins else 0
     cdef int status = delta_begin_delete(keys) if wins else delta_begin(keys)
-    if status == Status.OK:
-        status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
-    if status == Status.OK:
-        status = put_resets(keys, wins)
+    status = status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
+    status = status or put_resets(keys, wins)
     if status == Status.OK and deadline:
         status = put_expiry(&keys.delta, deadline)
     # Nothing can survive the delete of a plain string and rely on a TTL that the head no longer shows.
     if status == Status.OK and not wins and (keys.head.has_lifetimes or takes_updates(keys)):
         status = record_delete(keys, deadline)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     return status if status < 0 else 1
 
 
@@ -366,7 +368,7 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
             # No concurrent update can need this TTL, and it would keep the tombstone until its time.
             status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
         if keys.head.has_register and not keys.head.tombstone:
-            status |= put_register(&keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, keys.head.dot, empty_slice())
+            status |= put_register_end(&keys.delta, &keys.head)
         status = status or put_resets(keys)
     status = status or delta_end(keys)
     return status if status < 0 else 1

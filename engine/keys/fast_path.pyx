@@ -10,7 +10,8 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, no_sum, register_item
 from everwrite.crdt.state cimport (
     ANEW_COUNTER_BYTES, KIND_BITS, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER,
-    PLAIN_TOMBSTONE, SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
+    PLAIN_TOMBSTONE, SPACE_USER, YIELD_MARK, Sum, head_count, head_decode, head_expired, head_is_plain,
+    head_plain_value,
 )
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.changes.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
@@ -107,6 +108,8 @@ cdef int _find_plain(
     cdef int found, row_flags
     if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY or keys.delete_wins(key):
         return Status.WOULD_BLOCK
+    if keys.yields_in(key):
+        return Status.WOULD_BLOCK
     room[0] = <uint8_t>SPACE_USER
     memcpy(&room[1], key.data, key.size)
     plain.name = slice_of(room, key.size + 1)
@@ -168,7 +171,7 @@ cdef int _find_plain(
         plain.dot.timestamp = load_u64(stored.data + 9)
     else:
         return Status.WOULD_BLOCK
-    return 1 if plain.dot.origin == origin else Status.WOULD_BLOCK
+    return 1 if plain.dot.origin == origin and plain.basis < YIELD_MARK else Status.WOULD_BLOCK
 
 
 cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noexcept nogil:
@@ -223,7 +226,7 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
         or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1 or reader_left(&r)
         or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE or change.deleted.timestamp
         or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0 and not change.basis))
-        or vector_covers(&keys.horizon.top, change.dot.origin, change.dot.timestamp)
+        or change.stamp > CHANGE_STAMPED or vector_covers(&keys.horizon.top, change.dot.origin, change.dot.timestamp)
     ):
         return Status.WOULD_BLOCK
     if (

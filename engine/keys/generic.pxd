@@ -9,7 +9,7 @@ from everwrite.util.coding cimport Slice
 cdef int op_type(Keyspace keys, Slice key) noexcept nogil  # a Kind
 cdef int64_t op_count(Keyspace keys) noexcept nogil  # live keys (DBSIZE)
 cdef int op_delete(Keyspace keys, Slice key) noexcept nogil  # 1 existed, 0 not
-# As op_delete, but it never wins by the policy: for a command that replaces the key, or removes its last elements.
+# As op_delete, but it never wins by the policy: for a command that replaces the key.
 cdef int op_clear(Keyspace keys, Slice key) noexcept nogil
 # After op_delete has found nothing: delete the writes of the key that other regions have not sent yet. 0, or an error.
 cdef int op_delete_unseen(Keyspace keys, Slice key) noexcept nogil

@@ -44,7 +44,7 @@ cdef int _delete(Keyspace keys, Slice key, bint may_win) noexcept nogil:
 
 
 cdef int op_delete_unseen(Keyspace keys, Slice key) noexcept nogil:
-    return min(keys.begin(key) or put_tombstone(keys), 0) if keys.is_shared(key) else 0
+    return min(keys.begin(key) or put_tombstone(keys), 0) if keys.is_shared(key) and not keys.yields_in(key) else 0
 
 
 cdef int op_evict(Keyspace keys, Slice key) noexcept nogil:
@@ -82,8 +82,7 @@ cdef int op_persist(Keyspace keys, Slice key) noexcept nogil:
     if head_deadline(&keys.head) == 0:
         return 0
     status = op_outlast_eviction(keys, 0) or delta_begin(keys) or put_expiry(&keys.delta, 0)
-    if status == Status.OK:
-        status = delta_end(keys)
+    status = status or delta_end(keys)
     return status if status < 0 else 1
 
 

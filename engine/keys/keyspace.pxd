@@ -173,6 +173,7 @@ cdef class Keyspace:
     cdef bint has_other_regions
     cdef uint32_t region_count          # of the cluster; 0: unknown
     cdef uint64_t opened_at             # no update from before the opening has a greater timestamp
+    cdef uint64_t defeated_upto         # the newest change since then that was defeated on arrival
     cdef uint64_t policies_since        # the timestamp at which they were first set after opening
     cdef bint is_serial                 # consensus has ordered this command after all older writes, seen or not
     cdef public bint yields             # the command runs at its home, and loses against concurrent plain writes
@@ -339,6 +340,10 @@ cdef class Keyspace:
     cdef inline bint is_shared(self, Slice key) noexcept nogil:
         """Whether other regions may write the key, too. Its updates then record their bits and conditions."""
         return self.has_other_regions and not database_of(key) & REGION_TAG_MASK
+
+    cdef inline bint yields_in(self, Slice key) noexcept nogil:
+        """Whether a local write of the key yields. Where deletes win, that policy alone decides."""
+        return self.yields and not self.is_serial and self.is_shared(key) and not self.delete_wins(key)
 
     cdef inline bint is_shared_in(self, uint32_t databases, Slice key) noexcept nogil:
         # The range 0 holds the records of EW.ONCE, and -1 is database 0.

@@ -5,8 +5,8 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
     PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_HEAD, PART_LIFETIMES, PART_REGISTER, PART_REPLACEMENT, PART_SEEN,
-    REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, Part, Patch, change_parse, dot_at, edit_base, floor_at, is_edit,
-    is_eviction, part_builds_on, part_next, patch_next,
+    REGISTER_EXPIRED, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_YIELDS, Change, Part, Patch, change_parse, dot_at,
+    edit_base, floor_at, is_edit, is_eviction, part_builds_on, part_next, patch_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.databases cimport reserved_range_of
@@ -34,7 +34,8 @@ from everwrite.keys.conflicts cimport (
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport (
-    defeat_after, defeat_before_delta, defeat_before_state, forget_stable_delete, is_defeated,
+    YIELDING_MANIFEST_VERSION, defeat_after, defeat_before_delta, defeat_before_state, defeat_yielding,
+    forget_stable_delete, has_yielding_rows, is_defeated, overwritten_at,
 )
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
 from everwrite.keys.freeing cimport defer_resets
@@ -62,6 +63,8 @@ cdef enum:
         1 << PART_REGISTER | 1 << PART_EDIT | 1 << PART_EXPIRY | 1 << PART_DEADLINE_OVER | 1 << PART_REPLACEMENT
         | 1 << PART_LIFETIMES
     )
+    # Of one that has only yielded. Its register loses by its rank, and its TTL merges as any other.
+    YIELDING_PARTS = 1 << PART_EDIT | 1 << PART_REPLACEMENT
     LIFETIMES_MANIFEST_VERSION = 4
     RECENT_KINDS_MANIFEST_VERSION = 4
     PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
@@ -189,7 +192,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if change.flags & CHANGE_FULL_STATE:
         status = _merge_full(keys, change)
     else:
-        status = (defeat_before_delta(keys, change) if change.basis else Status.OK) or _merge_delta(keys, change)
+        status = (defeat_before_delta(keys, change) if change.stamp else Status.OK) or _merge_delta(keys, change)
     if status >= 0:
         status = defeat_after(keys, change)
     if status >= 0 and keys.head.ttl_count:
@@ -203,6 +206,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         buffer_free(&ends_apart)
     if keys.head.collection_count and TRAITS[keys.head.collections[keys.head.collection_count - 1].kind].recent:
         keys.lsm.format_version = max(keys.lsm.format_version, <int>RECENT_KINDS_MANIFEST_VERSION)
+    if change.stamp & STAMP_YIELDS or keys.head.yields or (change.flags and has_yielding_rows(&keys.head)):
+        keys.lsm.format_version = max(keys.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
     if status >= 0 and keys.notes.losers.size:
         status = (<DataType>DATA_TYPES[keys.notes.losers_kind]).note_losers(keys, change)
     if status >= 0 and keys.head.collection_count:
@@ -275,6 +280,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef const uint8_t* start
     cdef bint own = change.dot.origin == keys.own_origin, first_element = True, ends_lifetime = False
     cdef DeltaTtls ttls = DeltaTtls(newest_ttl_write(&keys.head), no_ttl_write(), no_ttl_write(), False, Dot(0, 0), 0)
+    cdef uint64_t overwritten = overwritten_at(&keys.head), rank = change.basis if change.stamp & STAMP_YIELDS else 0
     seen.rows = NULL
     seen.own = change.dot
     keys.notes.moved = False
@@ -291,19 +297,25 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         seen.dot_count = part.dot_count
         seen.vector = part.tag == PART_CLEAR
         ends_lifetime |= part.tag == PART_DEADLINE_OVER     # also if it is defeated, which depends on the order
-        if is_defeated(&keys.head, change) and 1 << part.tag & COMPETING_PARTS:
+        if is_defeated(&keys.head, change) and 1 << part.tag & (
+            COMPETING_PARTS if change.basis < keys.head.deleted.timestamp else YIELDING_PARTS
+        ):
             continue
         if part.tag == PART_REGISTER:
             if part.flags & REGISTER_EXPIRED:
-                if not keys.head.has_register or dot_compare(head_write_dot(&keys.head), part.over) <= 0:
-                    status = join_register(&keys.head, part.over, True, part.value, part.over)
+                if keys.head.yields or dot_compare(head_write_dot(&keys.head), part.over) <= 0:
+                    part.after = min(part.after, part.over.timestamp)
+                    status = join_register(
+                        &keys.head, part.over, True, part.value, part.over, part.after, part.after > 0
+                    )
             else:
                 if keys.large.size and change.body.data == keys.delta.data:
                     part.value = keys.large
                 stood = written_in(&keys.head)
                 came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
                 status = join_register(
-                    &keys.head, came.dot, came.deleted, came.value, part.over, min(part.after, came.dot.timestamp)
+                    &keys.head, came.dot, came.deleted, came.value, part.over,
+                    min(part.after, came.dot.timestamp) or rank, rank != 0 and part.after == 0,
                 )
                 if status & CONFLICT and not own:
                     status = _note_lost(keys, &stood, &came)
@@ -359,11 +371,19 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             # Only a point-in-time replay gets here without the base.
             if not lacks_base(keys, change) and dot_compare(change.dot, part.over) > 0:
                 status = _patch_register(keys, reader_of(part.value))
-                keys.head.dot, keys.head.rank = change.dot, 0
+                keys.head.dot, keys.head.rank, keys.head.yields = change.dot, rank, rank != 0
+                keys.head.overwritten = keys.head.overwritten if rank else change.dot.timestamp
         elif part.tag == PART_REPLACEMENT:
             status = _delta_replacement(keys, change, &part)
+        if status >= 0 and part.tag in (PART_REGISTER, PART_EDIT):
+            status = defeat_yielding(keys, &keys.head, overwritten, overwritten_at(&keys.head))
         if status < 0:
             return status
+
+
+cdef inline bint _element_yields(const Change* change, int kind) noexcept nogil:
+    """Whether the write of a field or score shows only without concurrent plain ones."""
+    return change.stamp & STAMP_ORDERED != 0 and TRAITS[kind].named and TRAITS[kind].counters
 
 
 cdef int _fill_new_pack(Keyspace keys, const Change* change, const uint8_t* first, Reader* parts) noexcept nogil:
@@ -371,7 +391,7 @@ cdef int _fill_new_pack(Keyspace keys, const Change* change, const uint8_t* firs
     cdef Reader r = Reader(first, parts.end, False)
     if is_defeated(&keys.head, change):
         return 0
-    cdef int count = fill_pack(keys, change.dot, &r)
+    cdef int count = fill_pack(keys, change.dot, _element_yields(change, keys.head.pack.kind), &r)
     if count > 0:
         parts[0] = r
     return min(count, 1)
@@ -465,7 +485,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     cdef size_t i
     element_clear(&keys.their_element)
     if part.flags & ELEMENT_WRITE and not is_defeated(&keys.head, change):
-        status = element_add_dot(&keys.their_element, change.dot, part.value)
+        status = element_add_dot(&keys.their_element, change.dot, part.value, _element_yields(change, part.kind))
     if part.flags & ELEMENT_TOTAL:
         row.origin = change.dot.origin
         row.context = row.seen = row.basis = 0

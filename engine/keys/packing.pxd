@@ -19,7 +19,7 @@ cdef int own_pack(Keyspace keys) noexcept nogil
 cdef void choose_packing(Keyspace keys, int kind, size_t size) noexcept nogil
 # Merge the leading `parts` of the change `dot` into the empty pack, as far as they add elements in ascending order and
 # fit. The result is that of merging them one by one. Returns how many it has consumed, or an error.
-cdef int fill_pack(Keyspace keys, Dot dot, Reader* parts) noexcept nogil
+cdef int fill_pack(Keyspace keys, Dot dot, bint yields, Reader* parts) noexcept nogil
 # Store the loaded element, or remove it if it is empty. `grows`: it has become live. OK or an error.
 cdef int store_element(Keyspace keys, int kind, bint grows) noexcept nogil
 # Move the packed elements into entries. With `salvaging`, those that have one keep it. OK or an error.

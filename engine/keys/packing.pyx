@@ -14,7 +14,9 @@ from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
     KIND_NONE, PACK_HEADER, Collection, Element, ElementDot, Pack, element_encode, element_free, element_init,
     element_key, element_live, head_collection, head_context, head_count, head_find, head_is_all_packed,
+    stored_timestamp,
 )
+from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION
 from everwrite.keys.freeing cimport clear_covers_context
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
@@ -52,12 +54,12 @@ cdef void choose_packing(Keyspace keys, int kind, size_t size) noexcept nogil:
         _start_pack(keys, kind)
 
 
-cdef int fill_pack(Keyspace keys, Dot dot, Reader* parts) noexcept nogil:
+cdef int fill_pack(Keyspace keys, Dot dot, bint yields, Reader* parts) noexcept nogil:
     cdef int kind = keys.head.pack.kind, count = 0
     cdef Reader ahead = parts[0]
     cdef Part part
     cdef Slice last = empty_slice()
-    cdef ElementDot write = ElementDot(dot, empty_slice())
+    cdef ElementDot write = ElementDot(dot, empty_slice(), yields)
     cdef Element element = Element(&write, 1, 1, NULL, 0, 0)
     if not TRAITS[kind].named or keys.sizes.wanted:
         return 0
@@ -72,7 +74,7 @@ cdef int fill_pack(Keyspace keys, Dot dot, Reader* parts) noexcept nogil:
             break
         if (keys.pack.size or PACK_HEADER) + RECORD_LENGTHS_MAX + part.name.size + part.value.size >= keys.pack_bytes:
             break
-        if pack_append(&keys.pack, dot, part.name, part.value):
+        if pack_append(&keys.pack, Dot(dot.origin, stored_timestamp(&write)), part.name, part.value):
             return Status.ERR_MEMORY
         write.value, last = part.value, part.name
         sum_add(&keys.head.sum, element_item(&element, kind, part.name))
@@ -94,6 +96,8 @@ cdef int store_element(Keyspace keys, int kind, bint grows) noexcept nogil:
     """Afterwards only the sizes of the element's values are valid: their bytes may have moved with the pack."""
     cdef bint empty = keys.element.size == 0 and keys.element.row_count == 0
     cdef int status = Status.OK
+    if keys.element.size and keys.element.dots[0].yields:
+        keys.lsm.format_version = max(keys.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
     if kind == keys.head.pack.kind:
         if empty:
             return _remove_packed(keys)

@@ -21,8 +21,8 @@ from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
-    SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Lifetimes, Row, TtlWrite, element_decode, element_encode,
-    element_free, element_init, head_decode, head_encode, head_free, head_init,
+    SPACE_SYSTEM, SPACE_USER, YIELD_MARK, Element, ElementDot, Head, Lifetimes, Row, TtlWrite, element_decode,
+    element_encode, element_free, element_init, head_decode, head_encode, head_free, head_init,
 )
 from everwrite.crdt.ttl.field_ends cimport is_field_end
 from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end, put_lifetime_end
@@ -226,7 +226,7 @@ cdef class Restamper:
             if of_head:
                 rows[i].context = self.timestamp(rows[i].origin, rows[i].context)
                 rows[i].seen = self.timestamp(rows[i].origin, rows[i].seen)
-                rows[i].basis = self.timestamp(0, rows[i].basis)
+                rows[i].basis = self.timestamp(0, rows[i].basis & ~YIELD_MARK) | rows[i].basis & YIELD_MARK
             rows[i].origin = self._origin(rows[i].origin)
         return 0
 
@@ -266,7 +266,7 @@ cdef class Restamper:
         check(head_decode(head, stored))
         if head.has_register:
             self._dot(&head.dot)
-            head.rank = self.timestamp(0, head.rank)
+            head.rank, head.overwritten = self.timestamp(0, head.rank), self.timestamp(0, head.overwritten)
             if system and not head.tombstone:
                 value = self._system_value(head.value.data[: head.value.size])
                 head.value = _slice(value)

@@ -17,7 +17,8 @@ from everwrite.util.quantities import plural
 __all__ = ["Manifest", "TableDamage", "TableInfo", "decode", "encode", "load", "save"]
 
 MAGIC = b"EWMANIF\n"
-# The same fields. A store takes this version with the first lifetime record of a key.
+# The same fields. A store takes these versions with its first yielding write, and its first lifetime record.
+VERSION_YIELDING = 5
 VERSION_LIFETIMES = 4
 VERSION = 3
 # Every run is one table.
@@ -172,7 +173,7 @@ def decode(data: bytes, path: str) -> Manifest:
         raise _damaged(path, 0, "the file doesn't begin as a manifest does")
     if stored != checksum(data[_CHECKED_FROM:], checksum(data[: _CHECKED_FROM - 4])):
         raise _damaged(path, 12, "the checksum doesn't match")
-    if not VERSION_UNPACKED <= version <= VERSION_LIFETIMES:
+    if not VERSION_UNPACKED <= version <= VERSION_YIELDING:
         raise newer_format(path, f"a manifest of format version {version}")
     if size != len(data) - _HEADER.size:
         raise _damaged(path, 16, f"the body should have {plural(size, 'byte')}")

@@ -5,11 +5,11 @@ They remove the TTL without writing one. A head forgets those that have lost, so
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport Head
+from everwrite.crdt.state cimport Head, head_is_fold
 
 
 cdef inline Dot live_set_dot(const Head* head) noexcept nogil:
-    return head.dot if head.has_register and not (head.tombstone or head.rank) else Dot(0, 0)
+    return head.dot if head.has_register and not (head.tombstone or head_is_fold(head)) else Dot(0, 0)
 
 
 # After a merge into a head with a record. `theirs`: the head of a full state. `replacement`: from before the merge.

@@ -383,6 +383,9 @@ cdef bint shows_missed_ttl(const Head* head) noexcept nogil:
 
 cdef Dot newest_reset(const Head* head) noexcept nogil:
     cdef Dot reset = head.lifetimes.reset.dot if head.has_lifetimes else Dot(0, 0)
+    # A delete that is newer than the register has yielded to it, and so came first.
+    if head.has_lifetimes and head.has_register and dot_compare(head.lifetimes.deletion, head.dot) > 0:
+        reset = Dot(0, 0) if dot_compare(reset, head.lifetimes.deletion) == 0 else reset
     # The delete of a key that has never had a TTL writes no record.
     if head.has_register and head.tombstone and dot_compare(head.dot, head.replacement.dot) != 0:
         return _newer_dot(reset, head.dot)

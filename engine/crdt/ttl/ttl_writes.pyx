@@ -70,7 +70,9 @@ cdef bint _is_superseded(const TtlList* ttls, int at, bint by_any_origin=True) n
 
 cdef void _reduce_ttls(const Head* head, TtlList* ttls) noexcept nogil:
     cdef int at = 0
-    while ttls.count and head.has_register and dot_compare(ttls.writes[0].dot, head_write_dot(head)) < 0:
+    # A yielding register can still lose against an older one, which the writes between them then apply to.
+    cdef Dot cleared = Dot(0, head.overwritten) if head.yields else head_write_dot(head)
+    while ttls.count and head.has_register and dot_compare(ttls.writes[0].dot, cleared) < 0:
         _remove_ttl(ttls, 0)
     while at < ttls.count:
         if _is_superseded(ttls, at):
@@ -82,8 +84,14 @@ cdef void _reduce_ttls(const Head* head, TtlList* ttls) noexcept nogil:
 
 
 cdef inline int _deciding_ttl(const Head* head, const TtlWrite* writes, int count) noexcept nogil:
+    cdef int first = 0
+    while head.yields and first < count and writes[count - 1].condition:
+        if dot_compare(writes[first].dot, head.dot) >= 0:
+            break
+        first += 1
     # Updates that have survived a delete must still expire.
-    return _last_holding(writes, count, head.tombstone or not head.has_register)
+    cdef int deciding = _last_holding(writes + first, count - first, head.tombstone or not head.has_register)
+    return deciding + first if deciding >= 0 else -1
 
 
 cdef int _last_holding(const TtlWrite* writes, int count, bint first_holds) noexcept nogil:

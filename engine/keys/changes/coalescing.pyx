@@ -3,7 +3,7 @@
 from libc.stdint cimport uint8_t
 from libc.string cimport memcpy, memmove
 
-from everwrite.crdt.change cimport PART_ELEMENT, Change, Part, change_parse, floor_at, part_next
+from everwrite.crdt.change cimport PART_ELEMENT, STAMP_YIELDS, Change, Part, change_parse, floor_at, part_next
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, KindFormat, is_summary
 from everwrite.crdt.state cimport Row, head_row
 from everwrite.keys.keyspace cimport Keyspace
@@ -47,7 +47,7 @@ cdef int _coalescing_shape(const Change* change) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     cdef int shape = 0, found
-    if change.flags or change.basis or change.parts.size > COALESCED_BYTES_MAX:
+    if change.flags or (change.basis and not change.stamp & STAMP_YIELDS) or change.parts.size > COALESCED_BYTES_MAX:
         return 0
     while part_next(&r, &part) == 1:
         if part.tag != PART_ELEMENT or not TRAITS[part.kind].coalesced:
@@ -85,6 +85,8 @@ cdef bint _can_share_dot(const Change* earlier, const Change* change) noexcept n
     cdef Reader r = reader_of(change.parts), others
     cdef Part part, other
     if earlier.parts.size + change.parts.size > COALESCED_BYTES_MAX:
+        return False
+    if earlier.stamp != change.stamp or earlier.basis != change.basis:
         return False
     while part_next(&r, &part) == 1:
         if is_summary(part.kind, part.name):

@@ -95,7 +95,7 @@ cdef const char* _newer_in_change(Slice body) noexcept nogil:
     cdef Reader r
     cdef int status = 1
     if change_parse(body, &change) < 0:
-        if change.flags > ChangeFlag.CHANGE_STAMPED:
+        if change.flags > ChangeFlag.STAMP_FLAGS:
             return "a flag of a change"
         return NULL
     r = reader_of(change.parts)
@@ -109,7 +109,7 @@ cdef const char* _newer_in_change(Slice body) noexcept nogil:
     if part.kind >> KIND_LAST > 1 if part.tag == PartTag.PART_CLEAR else part.kind > KIND_LAST:
         return "the data type of an element"
     if (
-        part.tag == PartTag.PART_REGISTER and part.flags > RegisterFlag.REGISTER_FOLD
+        part.tag == PartTag.PART_REGISTER and part.flags > RegisterFlag.REGISTER_RANKED_END
         or part.tag == PartTag.PART_ELEMENT and part.flags >= 2 * ElementFlag.ELEMENT_FRACTION
         or part.tag == PartTag.PART_EXPIRY and part.flags > TTL_EVICTED | IF_SET
     ):

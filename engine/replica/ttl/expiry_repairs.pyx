@@ -4,8 +4,7 @@ cimport cython
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    PART_HEAD, REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, Part, part_next, put_deadline_over, put_expiry, put_floors,
-    put_register, put_seen,
+    PART_HEAD, Change, Part, part_next, put_deadline_over, put_expiry, put_floors, put_register_end, put_seen,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
@@ -246,7 +245,7 @@ def own_removals(Keyspace keys, Dot ended):
                 yield copied(buffer_slice(&keys.delta))
                 keys.delta.size = start
     if head.has_register and not head.tombstone and is_own(keys, head.dot.origin):
-        checked(keys, put_register(&keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, head.dot, empty_slice()))
+        checked(keys, put_register_end(&keys.delta, head))
     # This spoils the loaded head, which the merge has already stored.
     head.size = _keep_own_rows(keys, head.rows, head.size)
     checked(keys, put_floors(&keys.delta, head.rows, head.size))

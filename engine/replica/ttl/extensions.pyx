@@ -17,6 +17,7 @@ from everwrite.crdt.ttl.lifetimes cimport (
     LifetimeEnd, explicit_ttl, has_passed, is_unseen_ttl, next_lifetime_end, rests_on_repair,
 )
 from everwrite.crdt.ttl.ttl_writes cimport add_unseen_ttl, add_unseen_ttls, deciding_write, has_unseen_ttl
+from everwrite.keys.delete_wins cimport has_yielding_rows, stamp_yielding
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
@@ -196,6 +197,8 @@ cdef class Extension(Repair):
         checked(keys, put_register(&keys.delta, 0, keys.head.dot, bytes_slice(value)))
         if deadline:
             checked(keys, put_expiry(&keys.delta, deadline))
+        if keys.head.yields or has_yielding_rows(&keys.head):
+            checked(keys, stamp_yielding(keys, True))   # as a plain SET, it would defeat the home's updates
         checked(keys, delta_end(keys))
         self.restored = keys.head.dot
         return 1
@@ -379,7 +382,7 @@ cdef bytes _with_removed(Keyspace keys, bytes earlier):
         if earlier is not None:
             checked(keys, element_decode(&both, bytes_slice(earlier)))
         for i in range(removed.size):
-            checked(keys, element_add_dot(&both, removed.dots[i].dot, removed.dots[i].value))
+            checked(keys, element_add_dot(&both, removed.dots[i].dot, removed.dots[i].value, removed.dots[i].yields))
         _add_amounts(&both, removed.rows, removed.row_count)
         keys.encoded.size = 0
         checked(keys, element_encode(&both, &keys.encoded))
@@ -391,7 +394,7 @@ cdef bytes _with_removed(Keyspace keys, bytes earlier):
 cdef list _values_of(Keyspace keys, int kind, bytes name, bytes removed):
     """The values to write back for a result of `_with_removed`."""
     cdef Element* element = &keys.their_element
-    cdef ElementDot base = ElementDot(Dot(0, 0), empty_slice())
+    cdef ElementDot base = ElementDot(Dot(0, 0), empty_slice(), False)
     cdef Slice value
     cdef size_t i
     checked(keys, element_decode(element, bytes_slice(removed)))

@@ -25,7 +25,9 @@ cdef Standing standing_of(Keyspace keys) noexcept nogil:
     if head.has_register and head.tombstone:
         now.removal = _newer_of(now.removal, head.dot)
     if head.has_lifetimes:
-        now.removal, now.ended = _newer_of(now.removal, head.lifetimes.deletion), head.lifetimes.ended
+        now.ended = head.lifetimes.ended
+        if not head.has_register or dot_compare(head.lifetimes.deletion, head.dot) <= 0:    # else it has yielded
+            now.removal = _newer_of(now.removal, head.lifetimes.deletion)
     _find_ttl(keys, &now)
     _find_extension(keys, &now)
     return now

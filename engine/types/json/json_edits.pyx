@@ -14,6 +14,7 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, put_tombstone,
+    remove_last_elements,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free
@@ -286,15 +287,15 @@ cdef class JsonDocument(JsonView):
             index += 1
         self.end_edit()
 
-    def remove(self, nodes):
-        """Remove nodes, none of which lies below another, as one change. Removing the root deletes the key."""
+    def remove(self, nodes, bint emptied=False):
+        """Remove nodes, none of which lies below another, as one change. The root deletes the key, unless `emptied`."""
         cdef JsonNode node
         if not nodes:
             return
         self.begin_edit(None)
         for node in nodes:
             if node.parent is None:
-                self.check(put_tombstone(self.keys))
+                self.check(remove_last_elements(self.keys) if emptied else put_tombstone(self.keys))
                 self.absent = True
                 return
             self.load_removed(node)

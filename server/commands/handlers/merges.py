@@ -79,11 +79,11 @@ LEAST: Final = Merge(Outcome.COMMUTES, "The least wins.")
 AS_ENCLOSED: Final = Merge(Outcome.ENCLOSED, "Replicates as its effects. Writing what it has read can be a race.")
 DELETES: Final = Merge(
     Outcome.COMMUTES,
-    "Removes what it has seen, and any earlier SET. Other concurrent writes survive, except under `delete-wins`.",
+    "Removes what it has seen, and any earlier SET. Other concurrent local writes survive, except under `delete-wins`.",
 )
 REPLACES: Final = Merge(
     Outcome.ORDERED,
-    "The newest replacement wins; the conflict journal keeps the loser. Other concurrent writes survive.",
+    "The newest replacement wins; the conflict journal keeps the loser. Other concurrent local writes survive.",
 )
 LAST_TTL: Final = Merge(Outcome.ORDERED, "The last change of the TTL wins.")
 FIELDS: Final = Merge(Outcome.ORDERED, "Writes to different fields all survive; for one field the last writer wins.")

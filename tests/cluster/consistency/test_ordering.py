@@ -85,6 +85,41 @@ def test_http_pops_a_job_once(lab):
         assert sorted(pool.map(pop, lab.regions)) == [0, 0, 1]
 
 
+def test_ordered_writes_do_not_undo_the_plain_writes_of_an_isolated_region(lab):
+    region = homes(lab, lab.regions[0])[0]["region"]
+    isolated = next(each for each in lab.regions if each != region)
+    home, away = lab.client(region), lab.client(isolated)
+    push = "return redis.call('rpush', KEYS[1], 'new')"
+
+    def read(client):
+        lists = [client.lrange(key, 0, -1) for key in ("purged", "drained")]
+        return client.mget("session", "price", "lease"), lists, client.hgetall("user")
+
+    assert away.set("lease", "first", nx=True, px=60_000)
+    away.mset({"session": "old", "price": "old"})
+    away.pipeline().rpush("purged", "old").rpush("drained", "old").hset("user", "name", "old").execute()
+    eventually(lambda: all(client.exists("user") for client in lab.clients()))
+    for other in set(lab.regions) - {isolated}:
+        lab.control("cut", isolated, other)
+    try:
+        away.delete("session", "purged", "lease")
+        away.set("price", "plain")
+        away.ltrim("drained", 1, -1)
+        away.hset("user", "role", "plain")
+
+        assert home.set("session", "renewed", xx=True)
+        assert home.set("price", "ordered", xx=True)
+        assert home.eval(push, 1, "purged") == home.eval(push, 1, "drained") == 2
+        assert home.pipeline().hsetnx("user", "role", "ordered").hset("user", "seen", 1).execute() == [1, 1]
+        home.pexpire("lease", 1)
+        eventually(lambda: home.set("lease", "second", nx=True))
+    finally:
+        lab.heal()
+    user = {b"name": b"old", b"role": b"plain", b"seen": b"1"}
+    expected = [None, b"plain", b"second"], [[], [b"new"]], user
+    eventually(lambda: [read(client) for client in lab.clients()] == [expected] * 3, seconds=30)
+
+
 @pytest.mark.slow
 def test_status_names_the_cost_and_its_advice_ends_it(lab):
     away = next(region for region in lab.regions if region != homes(lab, lab.regions[0])[0]["region"])

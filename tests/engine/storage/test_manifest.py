@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from everwrite import errors
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
-from everwrite.storage.manifest import VERSION_LIFETIMES, Manifest, TableInfo, decode, encode
+from everwrite.storage.manifest import VERSION_YIELDING, Manifest, TableInfo, decode, encode
 from everwrite.util.checksum import checksum
 
 numbers = st.integers(0, 2**64 - 1)
@@ -65,7 +65,7 @@ def test_a_newer_version_is_refused_and_left_alone() -> None:
     files = MemoryFiles()
     Lsm(files, "lsm").close()
     data = bytearray(files.read_file("lsm/manifest"))
-    data[8] = VERSION_LIFETIMES + 1
+    data[8] = VERSION_YIELDING + 1
     files.replace_file("lsm/manifest", reseal(data))
     with pytest.raises(errors.FormatError, match="lsm/manifest"):
         Lsm(files, "lsm")

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint64_t
 from everwrite.crdt.state cimport KIND_SEQUENCE
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
-from everwrite.keys.generic cimport op_clear
+from everwrite.keys.deltas cimport remove_last_elements
 from everwrite.types.lists.sequences cimport Items, Where
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.reply_sizes cimport BULK_BYTES_MIN, reply_fits, reply_may_outgrow
@@ -374,7 +374,7 @@ cdef void run_ltrim(Store store, Call* call) noexcept nogil:
     if count:
         status = _trim(store, call.args[1], start, length - start - count)
     elif length:
-        status = op_clear(store.keyspace, call.args[1])
+        status = min(store.keyspace.begin(call.args[1]), 0) or remove_last_elements(store.keyspace)
     if status < 0:
         reply_status(call.reply, status)
     else:

@@ -76,6 +76,10 @@ class Search:
         self._names, self._now_ms = case_names(), NOW_MS
         self._starts = cache(self.oracle.start)
 
+    def order_in_first_region(self) -> None:
+        """Make that region the home of ordered commands. The other one must then send only plain writes."""
+        self._both[0].host.frontend.set_homes({}, {b"": 1})
+
     def cases(self) -> Iterator[Case]:
         """Every pair of sequences, each as separate commands and as a transaction, from every setup."""
         east, west = self._forms()

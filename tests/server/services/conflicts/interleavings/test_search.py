@@ -12,6 +12,7 @@ from tests.server.services.conflicts.interleavings.domains import (
     LIST,
     OLD_TTL,
     SET,
+    SOON,
     STRING,
     ZSET,
     Domain,
@@ -117,3 +118,37 @@ def test_common_sequences_fit_an_order(tmp_path, reads):
     ]
     with searching(tmp_path, Domain((), "", f"dump j / {reads}"), "lww") as search:
         assert [str(each.case) for each in search.judge(cases) if not each.fits] == []
+
+
+@pytest.mark.parametrize("by_states", [False, True])
+@pytest.mark.parametrize(
+    ("reads", "setup", "script", "plain", "expires_at"),
+    [
+        (LIST, "rpush k x", "rpushx k @ / lpop k", "del k", -1),
+        (LIST, "rpush k x", "lpush k @ / lpush k @", "ltrim k 1 -1 / ltrim k 0 9", -1),
+        (LIST, "", "rpush k @ / rpush k @", "rpush k @ / ltrim k 1 -1", -1),
+        (STRING, "set k 9", "getset k @0 / incr k", "set k @", -1),
+        (STRING, f"set k 9 / {SOON}", f"{LATE} / incrby k @", f"{LATE} / incrby k @", 3),
+        (HASH, "hset k g 9", "hsetnx k f @", "hset k f @", -1),
+        ("json.get k $.b", 'json.set k $ {"a":1}', "json.set k $ {} nx / json.set k $.b @", "json.del k $.a", -1),
+        ("dump k", "", "del k / pfadd k @", "pfadd k @", -1),
+        ("pfcount k", "", "pfadd k x / del k / pfadd k @", "del k / pfadd k x / pfadd k @", -1),
+    ],
+)
+def test_a_script_at_the_home_and_plain_writes_fit_an_order(
+    tmp_path, reads, setup, script, plain, expires_at, by_states
+):
+    sides = units(f"[{script}]", 1), units(plain, 2)
+    with searching(tmp_path, Domain((), "", reads, expiring=expires_at >= 0), "lww") as search:
+        search.order_in_first_region()
+        (outcome,) = search.judge([Case(setup, sides, SUCCESSIVE, expires_at, as_scripts=True, by_states=by_states)])
+    assert outcome.fits, outcome.final
+
+
+def test_a_lost_replacement_displaces_none_after_the_home_has_created_the_key_again(tmp_path):
+    home = units("[scard k / del k / sadd k a] / spop k / [sadd k c / scard k]", 1)
+    case = Case("sadd k x", (home, units("[del k / sadd k b]", 2)), ((1, 0), (0, 0), (0, 1), (0, 2)))
+    with searching(tmp_path, Domain((), "", SET), "lww") as search:
+        search.order_in_first_region()
+        (outcome,) = search.judge([case])
+    assert outcome.final.startswith(b"*1\r\n$1\r\nb")
