@@ -86,6 +86,10 @@ def _substring(text: str, start: str, length: str) -> str:
     return text[int(start) :][: int(length)]
 
 
+def _exists(value: object) -> float:
+    return float(value is not None)
+
+
 def _rounding(seconds: int) -> Callable[..., float | None]:
     return _numeric(lambda moment: moment - moment % seconds)
 
@@ -170,7 +174,7 @@ _FUNCTIONS: Final[dict[bytes, tuple[int, Any]]] = {
     b"dayofweek": (1, _date_part(lambda date: (date.tm_wday + 1) % 7)),
     b"dayofyear": (1, _date_part(lambda date: date.tm_yday - 1)),
     b"timefmt": (1, _format_time), b"parsetime": (2, _parse_time), b"geodistance": (2, _geo_distance),
-    b"exists": (1, lambda value: float(value is not None)),
+    b"exists": (1, _exists),
     b"case": (3, lambda condition, then, otherwise: then if condition else otherwise),
 }  # fmt: skip
 # How many further arguments these may have.
