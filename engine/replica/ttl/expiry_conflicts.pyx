@@ -31,7 +31,7 @@ cdef enum:
     WATCHED_MAX = 10000          # for a store that never raises its horizon
 
 
-cdef class HiddenBound(Repair):
+cdef class _HiddenBound(Repair):
     """Makes a bounded counter the key's newest type again, by an amount of no generation, which every join drops.
 
     It leaves the increments that hid the counter: they may follow a delete that has yet to arrive.
@@ -49,7 +49,7 @@ cdef class HiddenBound(Repair):
 cdef int _queue_hidden_bound(ExpiryConflicts conflicts) noexcept with gil:
     cdef Repair repair
     try:
-        repair = HiddenBound()
+        repair = _HiddenBound()
         repair.key = copied(conflicts.keys.loaded_key())
         return conflicts.queue_urgent(repair)
     except BaseException as error:
