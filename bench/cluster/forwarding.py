@@ -4,13 +4,14 @@ python -m bench.cluster.forwarding
 python -m bench.cluster.forwarding --commands set-nx --seconds 3
 
 Two regions of three nodes are 80 ms apart. redis-benchmark sends to a follower of either. CPU is that of all six nodes,
-less what they use while idle.
+less what they use while idle. A second table has the CPU of commands at the home's leader, beside `ordering = local`.
 """
 
 from __future__ import annotations
 
 import argparse
 import csv
+import statistics
 import subprocess
 import tempfile
 import time
@@ -26,13 +27,14 @@ from tests.support import eventually
 ROUND_TRIP_MS = 80
 SCRIPT = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 600) end return n"
 COMMANDS = {
-    "set-nx": ["SET", "homed:lock:__rand_int__", "holder", "NX"],
-    "script": ["EVAL", SCRIPT, "1", "homed:limit:__rand_int__"],
-    "pop": ["LPOP", "homed:queue"],
+    "set-nx": ["SET", "lock:__rand_int__", "holder", "NX"],
+    "script": ["EVAL", SCRIPT, "1", "limit:__rand_int__"],
+    "pop": ["LPOP", "queue"],
 }
 # Connections, and the depth of their pipelines.
 SHAPES = (1000, 1), (50, 64), (1, 1)
 IDLE_SECONDS = 2.0
+HOME_REQUESTS = 192_000
 
 
 class DistantLinks(Links):
@@ -71,7 +73,7 @@ def measure(home: Region, away: Region, names: list[str], seconds: float) -> Non
             requests, costs = int(clients * depth * seconds * 1000 / ROUND_TRIP_MS), []
             for region in (home, away):
                 if name == "pop":
-                    send(home.nodes[0].redis_port, ["RPUSH", "homed:queue", *["job"] * 100], requests // 100 + 1, 1, 1)
+                    send(home.nodes[0].redis_port, ["RPUSH", "queue", *["job"] * 100], requests // 100 + 1, 1, 1)
                     settle(pids)
                 port, began, before = follower_port(region), time.monotonic(), sum(map(cpu_seconds, pids))
                 figures = send(port, COMMANDS[name], requests, clients, depth)
@@ -82,10 +84,32 @@ def measure(home: Region, away: Region, names: list[str], seconds: float) -> Non
             print("|", " | ".join(map(str, cells)), f"| {float(figures['p50_latency_ms']):.1f} |", flush=True)
 
 
+def measure_at_home(home: Region, folder: Path, rounds: int) -> None:
+    """Print the leader's CPU for each command with either setting, which take turns."""
+    leader = next(node for node, ring in zip(home.nodes, home.leadership(), strict=True) if ring["leader"] == node.name)
+    commands = {"set": ["SET", "plain:__rand_int__", "value"], "get": ["GET", "plain:__rand_int__"], **COMMANDS}
+    costs: dict[tuple[str, str], list[float]] = {}
+    for ordering in ["local", "home"] * rounds:
+        setting = "config", "set", f"replication.ordering={ordering}", "--yes", f"--node={HOST}:{leader.http_port}"
+        everwrite(*setting, cwd=folder)
+        for name, words in commands.items():
+            if name == "pop":
+                send(leader.redis_port, ["RPUSH", "queue", *["job"] * 100], HOME_REQUESTS // 100, 1, 1)
+            settle([leader.process.pid])
+            before = cpu_seconds(leader.process.pid)
+            send(leader.redis_port, words, HOME_REQUESTS, 50, 64)
+            costs.setdefault((name, ordering), []).append(cpu_seconds(leader.process.pid) - before)
+    print("\n| Command | Local, us | Home, us | Ratio |\n" + "|---" * 4 + "|")
+    for name in commands:
+        local, ordered = (statistics.median(costs[name, each]) / HOME_REQUESTS * 1e6 for each in ("local", "home"))
+        print(f"| {name} | {local:.2f} | {ordered:.2f} | {ordered / local:.2f} |")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--commands", nargs="+", choices=COMMANDS, default=list(COMMANDS))
     parser.add_argument("--seconds", type=float, default=5, help="of each forwarded run, if the nodes keep up")
+    parser.add_argument("--rounds", type=int, default=5, help="of each setting at the home")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="everwrite-bench-") as name, ExitStack() as stack:
         folder = Path(name)
@@ -99,11 +123,12 @@ def main() -> None:
             node.launch()
         for node in home.nodes + away.nodes:
             node.wait_ready()
-        move = "home", "move", "homed:", home.name, f"--node={HOST}:{home.nodes[0].http_port}"
+        move = "home", "move", "--ordered", "all", home.name, f"--node={HOST}:{home.nodes[0].http_port}"
         eventually(lambda: everwrite(*move, cwd=folder, check=False).returncode == 0, seconds=60)
         for region in (home, away):
             region.wait_leaders()
         measure(home, away, arguments.commands, arguments.seconds)
+        measure_at_home(home, folder, arguments.rounds)
 
 
 if __name__ == "__main__":
