@@ -13,7 +13,7 @@ _FLAGGED: Final = re.compile(rb"#![^\n]*\bflags=\S*\bno-writes\b")
 # Each way to get at the library, with the command if that is a literal, or else with another member.
 _USES: Final = re.compile(
     rb"\b(?:redis|server|_G|getfenv|load|loadstring)\b"
-    rb"(?:(?<=redis|erver)\.(?:p?call\s*\(\s*(['\"])(\w+)\1\s*[,)]|(?!p?call\b)(\w+)))?"
+    rb"(?:(?<=redis|erver)\.(?:p?call\s*\(\s*(['\"])([\w.]+)\1\s*[,)]|(?!p?call\b)(\w+)))?"
 )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING
 
 import trio
@@ -110,31 +110,37 @@ class Mover:
         """
         self._homes.refresh()
         before, reached, regions = self._table.newest(prefix), self._reached(), {self._region, *self._homes.regions()}
-        old = self._table.newest(self._table.order_rows.row_of(keys_prefix(prefix)) or prefix).region
+        # A new row takes its keys and its voters from the row that covers it.
+        old = self._table.newest(self._table.order_rows.row_of(keys_prefix(prefix)) or prefix)
         if region and region not in regions - self._table.drained().keys():
             raise ConfigError(f"{region} is drained, or no region: choose one of {', '.join(sorted(regions))}")
         if region and not self._table.may_store(region, prefix):
             raise ConfigError(f"a residency rule keeps the keys of {name_of(prefix)} out of {region}")
-        if away := sorted({region or self._region, self._region if force else old or self._region} - {*reached}):
+        required = [old.region] if old.region and not force else []
+        if away := sorted({region or self._region, *required} - {*reached}):
             raise refused(f"region {away[0]} can't be reached" + ": if it is down, add --force" * (away[0] != region))
-        voters, manual = before.next_voters, before.manual if automatic is None else not automatic
+        voters, manual = old.next_voters, old.manual if automatic is None else not automatic
         if automatic:
             voters = await self._electorate(prefix)
         elif manual or region not in voters:
-            # `LeaseAgent` gives the row new voters. The present ones must know that they have none, or they may elect.
-            voters = ()
-        is_planned = not force and (len(reached) == len(regions) or voters != before.next_voters)
-        owner, timestamp = Owner(region, voters, manual, pinned), take_timestamp(self._store)
+            voters = ()  # `LeaseAgent` gives the row new ones
+        # Present voters must know of a change among them, or they may elect another home.
+        needs_all = before.next_voters not in ((), voters)
+        if not force and old.cut is not None:
+            # Repeating the present move changes nothing, and shows who would acknowledge the next one.
+            await self._homes.tell_all(old, regions if needs_all else required, force=False)
+        is_planned = not force and (needs_all or await self._all_answer(old, regions))
         intent = Intent(self._place, voters, () if is_planned else reached, _owner_of(before))
+        owner, asked = Owner(region, voters, manual, pinned), None if force or is_planned else old.region
+        await self._carry_out(prefix, owner, intent, take_timestamp(self._store), asked)
+
+    async def _all_answer(self, present: Move, regions: Collection[str]) -> bool:
+        """Whether every node acknowledges a complete move again. The next one then need not wait for a lease to end."""
         try:
-            await self._carry_out(prefix, owner, intent, timestamp, None if force or is_planned else old)
+            await self._homes.tell_all(present, regions if present.cut is not None else (), force=False)
         except Unavailable:
-            if not is_planned or voters != before.next_voters or self._table.newest(prefix).region != before.region:
-                raise
-            # A node is down, perhaps outside the old home.
-            await self._homes.tell_all(self._table.newest(prefix), [old] if old and before.epoch else [], force=False)
-            intent = replace(intent, forced_with=reached)
-            await self._carry_out(prefix, owner, intent, take_timestamp(self._store), old)
+            return False
+        return present.cut is not None
 
     async def set_voters(self, move: Move, voters: tuple[str, ...]) -> None:
         """Give the newest move of a prefix its first voters, or none. Raises `Unavailable`."""

@@ -75,7 +75,9 @@ class OrderSteward:
 
     def review(self) -> None:
         """Turn ordering on or off, after a change of the regions or the version. It applies before the next move."""
-        self._table.ordering = self._ordering if self._broadcast.regions() and self._may_order() else UNORDERED
+        # A region that joins a new cluster can learn of its order rows before that has a cluster version.
+        is_on = self._broadcast.regions() and (self._may_order() or self._table.order_moves())
+        self._table.ordering = self._ordering if is_on else UNORDERED
 
     async def run(self) -> None:
         """Act, until cancelled."""
@@ -124,8 +126,8 @@ class OrderSteward:
         for prefix in prefixes or [ORDER_MARK]:
             if region:
                 await self._mover.move_order(prefix, region, force=force, automatic=automatic, pinned=True)
-            elif (row := self._table.newest(prefix)).pinned:
-                await self._mover.move_order(prefix, row.region, force=force)
+            elif (row := self._table.newest(self._table.order_rows.row_of(keys_prefix(prefix)) or prefix)).pinned:
+                await self._mover.move_order(row.prefix, row.region, force=force)
 
     async def leave(self, region: str, stand_in: str) -> None:
         """Move the homes of a region that is being drained, unless it is unreachable. Raises `Unavailable`."""
@@ -183,17 +185,16 @@ class OrderSteward:
                 await self._move(prefix, min(regions), f"{self._region} may not store their keys")
 
     async def _unite(self, numbers: Collection[int]) -> None:
-        """Give one home to databases that a command has used together, and to the buckets in them."""
-        rows, regions = self._table.order_rows, self._homes.reachable()
+        """Give one home to databases that a command has used together, and to their buckets that it can have used."""
+        rows, region = self._table.order_rows, self._table.drained().get(self._region, self._region)
         used = {rows.row_of(database_prefix(number)) for number in numbers}
         buckets = (own for prefix, _ in rows.regions if client_key(own := keys_prefix(prefix)))
         used |= {ORDER_MARK + each for each in buckets if database_of(each) in (0, *numbers)}
-        united = [each for each in self._table.order_moves() if each.prefix in used]
-        homes = [each.region or "" for each in united]
-        if len({*homes}) > 1 and regions.keys() >= {*homes} and all(each.cut is not None for each in united):
-            region = max(homes, key=lambda name: sum(self._may_serve(name, each.prefix) for each in united))
+        # The client's region may store every key of its command.
+        united = [x for x in self._table.order_moves() if x.prefix in used and self._may_serve(region, x.prefix)]
+        if len({each.region for each in united}) > 1 and all(each.cut is not None for each in united):
             for each in united:
-                if self._may_serve(region, each.prefix) and (each.region, each.pinned) != (region, True):
+                if (each.region, each.pinned) != (region, True):
                     await self._move(each.prefix, region, "a command has used keys of two homes", pinned=True)
 
     async def _move(self, prefix: bytes, region: str, cause: str, *, force: bool = False, pinned: bool = False) -> None:

@@ -33,11 +33,13 @@ cdef enum:
     READ_ONLY_NS = 1_000_000_000
 
 
-cdef bint _has_option(const OrderRule* rule, const Slice* args, size_t count) noexcept nogil:
+cdef bint _has_option(const OrderRule* rule, const Command* command, const Slice* args, size_t count) noexcept nogil:
     cdef size_t at
     cdef int i
     for at in range(rule.options_at, count if rule.option_count else 0):
-        if args[at].size == 0 or (rule.scores and args[at].data[0] < c'A') or is_word(args[at], b"FIELDS"):
+        if rule.scores and (args[at].size == 0 or args[at].data[0] < c'A'):
+            break
+        if command.only_key and is_word(args[at], b"FIELDS"):
             break
         for i in range(rule.option_count):
             if is_word(args[at], rule.options[i]):
@@ -115,7 +117,7 @@ cdef class OrderClasses:
         if rule.stores:
             return _repeats_first_key(command, args, count)
         if rule.order == LOCAL or rule.order == HOME:
-            found = _has_option(rule, args, count) or (rule.by_path and _has_path(command, args, count))
+            found = _has_option(rule, command, args, count) or (rule.by_path and _has_path(command, args, count))
             return found != (rule.order == HOME)
         if rule.order == CLAIM:
             return not enclosed

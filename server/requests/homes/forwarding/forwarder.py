@@ -3,6 +3,7 @@
 Invariants:
 - An attempt starts only when the home has what this region had committed before it.
 - Commands are sent again only after an answer which says that they have had no effect, and never will.
+  Ordered commands are also sent again after a failover that has lost their effect.
 - A reply is released only when this region has what the home had.
 """
 

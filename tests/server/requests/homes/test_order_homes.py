@@ -120,6 +120,32 @@ def test_the_home_moves_before_a_drain(down):
     run("a1 b1 c1 c2", main)
 
 
+def test_a_refused_move_changes_nothing():
+    async def main(world):
+        await passes(world, 5)
+        world.kill("a3")
+        with pytest.raises(Unavailable, match="a3"):
+            await world.nodes["b1"].orders.move(2, "b")
+        assert homes(world, IN_2 + b"lock") == ["a"]
+        assert [each.prefix for each in world.nodes["a1"].homes.table.order_moves()] == [ORDER_MARK]
+
+    run("a1 a2 a3 b1 c1", main)
+
+
+def test_a_home_that_was_moved_while_a_node_was_down_fails_over():
+    async def main(world):
+        await passes(world, 5)
+        world.kill("c3")
+        await world.nodes["a1"].orders.move(2, "b")
+        await passes(world, 8)
+        assert homes(world, IN_2 + b"lock") == ["b"]
+        world.kill("b1")
+        await passes(world, 10)
+        assert homes(world, IN_2 + b"lock") in (["a"], ["c"])
+
+    run("a1 b1 c1 c2 c3", main)
+
+
 def test_keys_that_the_elected_home_may_not_store_get_another_while_a_region_is_down():
     async def main(world):
         rules = (Rule(0, b"eu:", ("a", "c")),)
@@ -143,7 +169,7 @@ def test_databases_that_one_command_uses_get_one_home():
         assert homes(world, IN_2 + b"lock") == ["b"]
         world.nodes["c1"].levels.crossed = 0b101
         await passes(world, 90, [("b", 2), ("a", 0)])
-        assert homes(world, IN_2 + b"lock") == homes(world) != []
+        assert homes(world, IN_2 + b"lock") == homes(world) == ["c"]
 
     run("a1 b1 c1", main)
 
