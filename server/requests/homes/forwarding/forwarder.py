@@ -66,8 +66,6 @@ __all__ = ["HomeForwarder"]
 ANSWER_SECONDS: Final = 2.0
 # A command that may have run is given up when its home has not answered for so long. It outlasts a failover.
 ASKED_SECONDS: Final = 12.0
-# The same for a home that does not fail over. Its client gets an error before common clients time out.
-MANUAL_ASKED_SECONDS: Final = 5.0
 # How often a reply that waits for the home's log checks on the home.
 RECHECK_SECONDS: Final = 1.0
 SEARCH_SECONDS: Final = 0.1
@@ -407,10 +405,7 @@ class HomeForwarder:
             for index, keys, writes in shipment.commands()
             if doubted is None or index in doubted
         ]
-        homes = self._table.homes_of([key for _, keys, _ in shipment.commands() for key in keys])
-        is_manual = bool(homes) and not any(move.voters for move in homes)
-        patience = MANUAL_ASKED_SECONDS if is_manual else ASKED_SECONDS
-        while trio.current_time() < heard_at + patience and self._cut_of(shipment) is None:
+        while trio.current_time() < heard_at + ASKED_SECONDS and self._cut_of(shipment) is None:
             age = trio.current_time() - shipment.sent_at + ANSWER_SECONDS
             inquiry = Inquiry(
                 leader.node, shipment.attempt, age, doubted is not None, request, leader.origin, tenure, shipment.since,
