@@ -68,7 +68,7 @@ def test_no_job_is_lost_or_repeated_and_no_lock_is_shared(tmp_path):
             return next((each["region"] for each in homes if each["failover"] == "automatic"), None)
 
         assert eventually(home, seconds=SECONDS) == "r0"
-        assert "no region" in cluster.tool("home", "move", "--ordered", "all", "r11")[1]
+        assert "no region" in cluster.tool("home", "move", "--ordered", "all", "r11", at="r1")[1]
         cluster.command("r1", 0, "RPUSH", "jobs", *range(JOBS))
         assert cluster.command("r1", 0, "LPOP", "jobs") == b"0"
         workers, leaders = Workers(cluster), {region: cluster.leader(region) for region in cluster.regions}
