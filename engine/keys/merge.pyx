@@ -382,8 +382,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
 
 
 cdef inline bint _element_yields(const Change* change, int kind) noexcept nogil:
-    """Whether the write of a field or score shows only without concurrent plain ones."""
-    return change.stamp & STAMP_ORDERED != 0 and TRAITS[kind].named and TRAITS[kind].counters
+    """Whether the write of a field, score or JSON value shows only without concurrent plain ones."""
+    return change.stamp & STAMP_ORDERED != 0 and TRAITS[kind].counters
 
 
 cdef int _fill_new_pack(Keyspace keys, const Change* change, const uint8_t* first, Reader* parts) noexcept nogil:
@@ -483,9 +483,12 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     cdef Collection* held
     cdef int status = Status.OK
     cdef size_t i
+    cdef bint yields
     element_clear(&keys.their_element)
     if part.flags & ELEMENT_WRITE and not is_defeated(&keys.head, change):
-        status = element_add_dot(&keys.their_element, change.dot, part.value, _element_yields(change, part.kind))
+        # A trace can leave others that it has seen, and must still sort after them.
+        yields = _element_yields(change, part.kind) and not (<DataType>DATA_TYPES[part.kind]).is_trace(part.value)
+        status = element_add_dot(&keys.their_element, change.dot, part.value, yields)
     if part.flags & ELEMENT_TOTAL:
         row.origin = change.dot.origin
         row.context = row.seen = row.basis = 0

@@ -8,7 +8,7 @@ import pytest
 
 import everwrite
 from everwrite.bindings import discarded, siblings
-from everwrite.errors import EverwriteError
+from everwrite.errors import EverwriteError, JsonError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage import manifest
 from tests.engine.keys.test_delete_wins import KEY, WRITERS, converge, send_state, shown, tick
@@ -193,6 +193,60 @@ def test_a_concurrent_write_of_a_field_or_score_wins(three, send):
     assert [store.map(KEY)[b"state"] for store in three] == [b"later"] * 3
 
 
+DOCUMENT = {"a": 1, "o": {"x": 1}, "run": [0.5] * 64}
+PLAIN = {"a": 2, "o": {"y": 2}}
+
+
+@sends
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+@pytest.mark.parametrize(
+    ("before", "path", "value", "expected"),
+    [
+        (None, "$", {"a": 3, "b": 3}, PLAIN),
+        (DOCUMENT, "$", {"a": 3, "b": 3}, PLAIN),
+        (DOCUMENT, "$", [3] * 64, PLAIN),
+        (DOCUMENT, "$.a", 3, PLAIN),
+        (DOCUMENT, "$.o", {"x": 3}, PLAIN),
+        # The plain write has no value at these paths.
+        (DOCUMENT, "$.b", 3, PLAIN | {"b": 3}),
+        (DOCUMENT, "$.run[1]", 3, PLAIN | {"run": [3]}),
+    ],
+)
+def test_the_values_of_a_concurrent_document_win(three, before, path, value, expected, order, send):
+    home, west, _ = three
+    if before:
+        west.json(KEY).set("$", before)
+    settle(three)
+    west.json(KEY).set("$", PLAIN)
+    tick(three)
+    with ordered(home):
+        assert home.json(KEY).set(path, value)
+    settle([three[at] for at in order], send)
+    assert [store.json(KEY).get() for store in three] == [expected] * 3
+    with ordered(home):
+        home.json(KEY).set("$.a", 4)
+    collect_garbage(*three)
+    assert [store.json(KEY).get() for store in three] == [expected | {"a": 4}] * 3
+    assert all(store.verify().ok for store in three)
+
+
+def test_an_ordered_edit_keeps_the_type_of_a_container_that_only_traces_show(three):
+    home, west, south = three
+    for store, value in ((west, {"x": 1}), (home, [1])):
+        store.json(KEY).set("$", value)
+    stream_changes(west, south)
+    stream_changes(home, south)
+    south.json(KEY).delete("$")
+    west.json(KEY).set("$.x", 2)
+    tick(three)
+    home.json(KEY).append("$", 2)
+    settle(three)
+    with ordered(home):
+        home.json(KEY).append("$", 3)
+    settle(three)
+    assert [store.json(KEY).get() for store in three] == [[2, 3]] * 3
+
+
 @sends
 def test_a_concurrent_delete_wins_over_a_replacement(three, send):
     home, west, _ = three
@@ -361,6 +415,7 @@ def test_garbage_collection_leaves_nothing(three, kind):
 def random_write(draw, kinds, n, ttls):
     """A function that makes the same write in any store."""
     kind, chance = draw.choice(kinds), draw.random()
+    path = ("$", "$.count", "$.run[*]", "$.other")[n % 4]
 
     def write(store):
         if chance < 0.15:
@@ -373,6 +428,9 @@ def random_write(draw, kinds, n, ttls):
             store.put(KEY, b"%d" % n, ttl=1000 + n if ttls and chance < 0.6 else None)
         elif chance < 0.4 and store.kind(KEY) == "map":
             store.map(KEY).pop(next(iter(store.map(KEY))))
+        elif chance < 0.7 and kind == store.kind(KEY) == "json":
+            with suppress(JsonError):  # the survivors of a delete may lack the array
+                store.json(KEY).set(path, {"count": n, "items": [n], "run": [n] * 64} if path == "$" else n)
         elif store.kind(KEY) in ("none", kind):
             with suppress(EverwriteError):  # a bounded counter may lack the rights
                 WRITERS[kind](store, KEY, n)
@@ -399,9 +457,10 @@ def gossip(draw, stores, collects):
 @pytest.mark.parametrize("seed", seeds(300, 4))
 @pytest.mark.parametrize("collects", [False, True])
 @pytest.mark.parametrize("ttls", [False, True])
-def test_random_histories_converge(three, seed, collects, ttls):
+@pytest.mark.parametrize("only", [None, ["json"]])
+def test_random_histories_converge(three, seed, collects, ttls, only):
     draw = Random(seed)
-    kinds = draw.sample(sorted(WRITERS), 2) if seed % 3 else ["map", "register", "string"]
+    kinds = only or (draw.sample(sorted(WRITERS), 2) if seed % 3 else ["map", "register", "string"])
     home = three[0]
     home.set(SOURCE).add(b"copied")
     collect_garbage(*three)
@@ -432,10 +491,11 @@ def test_random_histories_converge(three, seed, collects, ttls):
 
 
 @pytest.mark.parametrize("seed", seeds(300, 3))
-def test_without_concurrent_writes_nothing_is_lost(three, seed):
+@pytest.mark.parametrize("only", [None, ["json"]])
+def test_without_concurrent_writes_nothing_is_lost(three, seed, only):
     """Each writer has seen all earlier writes. The other replicas lag, and collect garbage at other times."""
     draw = Random(seed)
-    kinds = ["register", *draw.sample(["map", "string", "set", "sorted set", "sequence", "json"], 2)]
+    kinds = only or ["register", *draw.sample(["map", "string", "set", "sorted set", "sequence", "json"], 2)]
     writer = three[0]
     with open_store(9, now_ms=START_MS) as model:
         for store in (writer, model):
