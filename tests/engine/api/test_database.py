@@ -389,6 +389,7 @@ def test_threads_share_it(tmp_path, durability):
         assert db[b"all"] == b"%d" % (8 * rounds)
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_is_refused_and_the_parent_goes_on(db):
     db.put_many((b"%04d" % i, b"v") for i in range(2000))
     scan = db.scan()

@@ -233,6 +233,7 @@ def test_a_group_is_in_it_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
     other.close()
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_in_the_child_of_a_fork_it_is_closed(tmp_path: Path) -> None:
     db = everwrite.open(tmp_path, "os")
     db[b"k"] = b"v"

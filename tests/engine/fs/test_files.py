@@ -158,6 +158,7 @@ def test_a_lock_of_another_process(tmp_path: Path) -> None:
     PosixFiles().lock(path).release()
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_lock_that_only_a_forked_child_holds(tmp_path: Path) -> None:
     path = str(tmp_path / "lock")
     reader, writer = os.pipe()
