@@ -110,6 +110,23 @@ def test_a_failover_of_the_home_repeats_only_its_last_pops(sizes, seed):
     assert 2000 - len({*first, *left}) <= cluster.doubts["pops"] <= len(sizes)
 
 
+def test_waits_for_one_log_batch_share_their_requests(monkeypatch):
+    cluster, confirm, asked = Served((3, 3), 1), RegionLogs._confirm, []
+
+    async def counting(logs, frontier, *others):
+        asked.append(bool(frontier.positions))
+        return await confirm(logs, frontier, *others)
+
+    monkeypatch.setattr(RegionLogs, "_confirm", counting)
+    replies = []
+    for number in range(40):
+        cluster.send(cluster.node_of("r1", leads=False), [[b"RPUSH", QUEUE, b"%d" % number]], replies.append)
+        cluster.wait(0.003)
+    cluster.wait(2)
+    assert len(replies) == 40
+    assert set(asked) == {True, False}
+
+
 async def _at_once(*_):
     return True
 

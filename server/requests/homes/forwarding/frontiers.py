@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 import msgspec
 import trio
@@ -60,6 +61,7 @@ class Frontier(msgspec.Struct, array_like=True, frozen=True):
 
 
 _FRONTIER: Final = msgspec.msgpack.Decoder(Frontier)
+_POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
 # Whether the node has to be a leader, and the drain of the region.
 _QUESTION: Final = msgspec.msgpack.Decoder(tuple[bool, Move | None])
 
@@ -73,6 +75,7 @@ class RegionLogs:
         self._store, self._arrivals, self._coordination, self._remote = store, arrivals, coordination, remote
         self._homes, self._data_nodes = homes, partial(homes.data_nodes, homes.region)
         self._reached: dict[int, int] = {}  # a majority and the leaders of the time have had these
+        self._turns = WeakValueDictionary[frozenset[int], trio.Lock]()  # by the origins of a region's leaders
         self._far: tuple[int, frozenset[int]] = 0, frozenset()  # other regions' origins, among so many
         remote.instant_servers[FRONTIER] = self._serve_frontier
         remote.servers[REACH] = self._serve_reach
@@ -112,29 +115,41 @@ class RegionLogs:
 
     async def reach(self, frontier: Frontier, level: Level, deadline: float) -> bool:
         """Wait until reads at a level find these writes, also after a leader's failure. Returns whether they do."""
-        missing = frontier.beyond(self._reached if level is not Level.ONE else {})
-        if not (missing.leaders or missing.others):
+        if level is Level.ONE:
+            return await self._confirm(frontier, level, deadline) is not None
+        if not frontier.beyond(self._reached).positions:
             return True
-        payload, own = msgspec.msgpack.encode(missing), self._coordination.node
+        # One log batch usually brings what several callers wait for, so the first of them asks for all.
+        turn = self._turns.setdefault(frozenset(frontier.leaders), trio.Lock())
+        with trio.move_on_at(deadline):
+            async with turn:
+                confirmed = await self._confirm(frontier.beyond(self._reached), level, deadline)
+                self._reached = merge(self._reached, confirmed or {})
+                return confirmed is not None
+        return False
+
+    async def _confirm(self, frontier: Frontier, level: Level, deadline: float) -> dict[int, int] | None:
+        """How far the nodes that a level needs have the logs of a frontier, once they have reached it."""
+        if not frontier.positions:
+            return {}
+        payload, own = msgspec.msgpack.encode(frontier), self._coordination.node
 
         def thresholds() -> list[Threshold]:
             readers, nodes = self._readers(level), self._data_nodes() or [own]
             majority = Threshold(nodes, quorum_of(len(nodes)) if level is not Level.ONE else 0)
             return [Threshold(readers, len(readers)), majority]
 
-        async def send(node: str, seconds: float) -> bool | Outcome:
+        async def send(node: str, seconds: float) -> dict[int, int] | Outcome:
             if node == own:
-                await self._arrive(missing)
-                return True
+                return await self._arrive(frontier)
             outcome = await self._remote.ask(node, REACH, payload, seconds)
-            return outcome if outcome.data is None else True
+            return outcome if outcome.data is None else _POSITIONS.decode(outcome.data)
 
         quorum = Quorum(thresholds, retry=True)
-        if not quorum.is_met(await call_peers(send, quorum, deadline)):
-            return False
-        if level is not Level.ONE:
-            self._reached = merge(self._reached, missing.positions)
-        return True
+        if not quorum.is_met(replies := await call_peers(send, quorum, deadline)):
+            return None
+        held = replies.answers.values()
+        return {origin: min((each[origin] for each in held), default=0) for origin in frontier.positions}
 
     def _readers(self, level: Level) -> list[str]:
         """The reachable nodes that run the commands of this node's clients."""
@@ -152,9 +167,12 @@ class RegionLogs:
         shown = self._coordination.leadership.shown
         return bool(shown.leading) and trio.current_time() < shown.until
 
-    async def _arrive(self, frontier: Frontier) -> None:
+    async def _arrive(self, frontier: Frontier) -> dict[int, int]:
+        """Wait until this node has reached a frontier. Returns how far it has each of those logs."""
         await self._arrivals.reach_writes(frontier.leaders)
         await self._arrivals.reach_transactions(frontier.others, math.inf)
+        applied = self._store.applied
+        return {origin: max(at, applied.get(origin, 0)) for origin, at in frontier.positions.items()}
 
     def _serve_frontier(self, payload: bytes) -> bytes:
         leads, drain = _QUESTION.decode(payload)
@@ -166,5 +184,4 @@ class RegionLogs:
         return msgspec.msgpack.encode(self.own())
 
     async def _serve_reach(self, payload: bytes, _seconds: float) -> bytes:
-        await self._arrive(_FRONTIER.decode(payload))
-        return b"\1"
+        return msgspec.msgpack.encode(await self._arrive(_FRONTIER.decode(payload)))
