@@ -435,8 +435,8 @@ cdef class Interpreter:
         elif self.scope.stale:
             call.aborted = True
             call.reply.out.size = self.job.mark
-            reply_error(call.reply, b"TRYAGAIN the leader is catching up and could not fetch the keys that the script "
-                        b"does not declare; nothing was done")
+            reply_error(call.reply, b"TRYAGAIN keys that the script does not declare are changing their leader or "
+                        b"home; nothing was done")
         elif self.limits.aborted and rewinds:
             atomic_rewind(self.store.keyspace, &savepoint)
             _drop_messages(call, messages)

@@ -75,6 +75,7 @@ cdef enum:
     # The clock is looked at after so many commands, and after each that may take long.
     COMMANDS_PER_LOOK = 16
     HANDED_BYTES_MAX = 1 << 20          # arguments of one command that goes up to Python
+    UNITING_TIMEOUTS = 3                # request timeouts; two homes become one within them
     CHAINED_BYTES_MAX = 1024            # of a subscription command; a longer one may have a name that is refused
 
 
@@ -119,6 +120,15 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
         return False
     discard_credit(c)
     return True
+
+
+cdef bint _waits_for_keys(Executor executor, Connection* c, int level) noexcept nogil:
+    """Let a command that was rolled back wait for its undeclared keys. False: its time is up."""
+    if not executor.script_scope.crosses:
+        return executor.script_scope.fetch(c, level)
+    if c.disk.since_ns and monotonic_ns() > c.disk.since_ns + UNITING_TIMEOUTS * executor.levels.patience(c):
+        return False
+    return executor.disk_waits.park_reserved(c)
 
 
 cdef bint _queues_into_full_database(Executor executor, const Connection* c, const Command* command) noexcept nogil:
@@ -586,7 +596,7 @@ cdef class Executor:
                 self.python.hand_up(c, HANDED_BYTES_MAX, True)
             return
         self.took_long = command.long_
-        if (self.script_scope.stale and self.script_scope.fetch(c, level)) or (
+        if (self.script_scope.stale and _waits_for_keys(self, c, level)) or (
             not is_woken(c, command) and _waits_for_repair(self, c, first, before)
         ):
             self.stats.retract(c, start)

@@ -26,6 +26,7 @@ cdef enum KeyVerdict:
     KEYS_DECLARED = 5           # it is one of the command's own
     KEYS_MOVING = 6             # its partition is moving, or changing its leader
     KEYS_UNFETCHED = 7          # it is admitted once the leader, which is catching up, has read it from a quorum
+    KEYS_CROSS_ORDERS = 8       # it is admitted once it has the same home for ordered commands as the script
 
 
 cdef struct KeyUse:
@@ -52,6 +53,10 @@ cdef class KeyAdmission:
         if not (self.quorums.sharded or self.levels.home_count or self.levels.across or c.session.across):
             return KEYS_AWAY if self.order_home > HOME_HERE else KEYS_ADMITTED
         return self._judge(c, command, p, NULL) if is_data_command(command, p) else KEYS_ADMITTED
+
+    cdef inline bint may_cross_orders(self) noexcept nogil:
+        """Whether the running command is ordered here, while another region orders some keys."""
+        return self.order_home and self.levels.has_several_orders
 
     cdef inline int judge(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil:
         """A KeyVerdict on a further key."""

@@ -40,6 +40,7 @@ cdef class Levels:
     cdef int64_t homes_until_ns         # that moment, monotonic; 0: there are no such leases
     cdef Buckets orders, lapsed_orders  # the same for ordered commands
     cdef int order_count
+    cdef bint has_several_orders        # ordered commands have more than one home
     cdef readonly OrderClasses classes
     cdef readonly OrderUse use
     cdef public int crossed             # a bit for each database of the ordered commands whose keys had several homes
@@ -111,6 +112,8 @@ cdef class Levels:
     cdef int level_by_keys(self, const Command* command, const Parser* parsed) noexcept nogil
     # The number of the home that orders a command's keys; 0: none. Keys with several homes wait until these are one.
     cdef int order_home(self, const Command* command, const Parser* parsed) noexcept nogil
+    # Whether another region orders a key that an ordered command uses here. Their homes are then to be united.
+    cdef bint notes_crossing(self, int database, Slice key) noexcept nogil
     # Whether a command writes, and has keys with different home regions.
     cdef bint crosses_homes(self, const Command* command, const Parser* parsed) noexcept nogil
     # Whether a command writes a key whose home is another region.

@@ -62,6 +62,7 @@ cdef class Levels:
         """
         self.homes, self.orders = Buckets(homes), Buckets(orders or {})
         self.home_count, self.order_count = self.homes.count, self.orders.count
+        self.has_several_orders = len({*(orders or {}).values()} - {0, OWNED}) > 1
 
     def set_home_leases(self, homes, orders, int64_t until_ns):
         """Use these tables from `until_ns` on, a time of `time.monotonic_ns`; 0: never."""
@@ -120,6 +121,12 @@ cdef class Levels:
         if crosses:
             self.crossed |= databases
         return HOME_ARRIVING if crosses else home
+
+    cdef bint notes_crossing(self, int database, Slice key) noexcept nogil:
+        if not HOME_HERE < self.order_home_of(key) < OWNED:
+            return False
+        self.crossed |= 1 << database_number(database) | 1 << database_number(database_of(key))
+        return True
 
     cdef bint crosses_homes(self, const Command* command, const Parser* parsed) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)

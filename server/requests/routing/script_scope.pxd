@@ -2,6 +2,7 @@
 
 A leader that is catching up reads a command's declared keys from a quorum first. It learns the others by running the
 script: that run is rolled back, the keys are fetched, and the command starts again until it uses no unfetched key.
+A script that writes a key of another home for ordered commands is rolled back too, and waits until the homes are one.
 """
 
 cimport cython
@@ -32,11 +33,12 @@ cdef class ScriptScope(KeyScope):
     cdef KeyAdmission admission
     cdef list unfetched                 # the keys that have made it `stale`
     cdef bint lacks                     # the connection's trace, or its session, has made it `stale`
+    cdef bint crosses                   # a key with another home for ordered commands has made it `stale`
     cdef dict fetches                   # a `_Fetch` by connection id
 
     cdef inline void begin(self, const Connection* c) noexcept nogil:
         self.connection = c
-        self.stale = self.timed_out = self.lacks = False
+        self.stale = self.timed_out = self.lacks = self.crosses = False
         self.may_repeat = c.batch.traced or c.disk.undone_reads
         self.in_session = c.session.causal or (c.batch.traced and c.session.seen.size != 0)
 

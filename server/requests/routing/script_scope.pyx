@@ -10,7 +10,8 @@ from everwrite.server.requests.connections.connection cimport BATCH_NOT_SERVED, 
 from everwrite.server.requests.connections.virtual_connections cimport return_batch
 from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.key_admission cimport (
-    KEYS_ABOVE_LEVEL, KEYS_ADMITTED, KEYS_AWAY, KEYS_CROSS_SETS, KEYS_MOVING, KEYS_UNFETCHED, KeyAdmission, KeyUse,
+    KEYS_ABOVE_LEVEL, KEYS_ADMITTED, KEYS_AWAY, KEYS_CROSS_ORDERS, KEYS_CROSS_SETS, KEYS_MOVING, KEYS_UNFETCHED,
+    KeyAdmission, KeyUse,
 )
 from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.leaders cimport ROLE_LEADER
@@ -67,6 +68,7 @@ cdef class ScriptScope(KeyScope):
             self.quorums.sharded
             or self.connection.batch.traced
             or self.levels.home_count
+            or self.admission.may_cross_orders()
             or self.levels.bucket_count
             or (self.frame.call.leased and self.leaders.least_role < ROLE_LEADER)
         )
@@ -85,6 +87,8 @@ cdef class ScriptScope(KeyScope):
             return OTHER_LEVEL
         if verdict == KEYS_MOVING:
             return MOVING
+        if verdict == KEYS_CROSS_ORDERS:
+            self.stale = self.crosses = True
         return NULL
 
     cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil:
