@@ -3,8 +3,9 @@
 python -m bench.cluster.forwarding
 python -m bench.cluster.forwarding --commands set-nx --seconds 3
 
-Two regions of three nodes are 80 ms apart. redis-benchmark sends to a follower of either. CPU is that of all six nodes,
-less what they use while idle. A second table has the CPU of commands at the home's leader, beside `ordering = local`.
+Two regions of three nodes are 80 ms apart. Clients send to a follower of either. A single client sends at the same rate
+in both, because faster writes share their replication. CPU is that of all six nodes, less what they use while idle.
+A second table has the CPU of commands at the home's leader, beside a bucket with `ordering = local`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import redis
+
 from bench.harness.loads import settle
 from bench.harness.processes import HOST, cpu_seconds, environment, program
 from tests.cluster.links import Links
@@ -29,12 +32,13 @@ SCRIPT = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIR
 COMMANDS = {
     "set-nx": ["SET", "lock:__rand_int__", "holder", "NX"],
     "script": ["EVAL", SCRIPT, "1", "limit:__rand_int__"],
-    "pop": ["LPOP", "queue"],
+    "pop": ["LPOP", "queue:"],
 }
 # Connections, and the depth of their pipelines.
 SHAPES = (1000, 1), (50, 64), (1, 1)
 IDLE_SECONDS = 2.0
-HOME_REQUESTS = 192_000
+PACE_SECONDS = 0.1
+HOME_REQUESTS = 64_000
 
 
 class DistantLinks(Links):
@@ -48,11 +52,23 @@ class DistantLinks(Links):
         return port
 
 
-def send(port: int, words: list[str], requests: int, clients: int, depth: int) -> dict[str, str]:
-    """redis-benchmark's figures."""
+def send(port: int, words: list[str], requests: int, clients: int, depth: int) -> float:
+    """Run redis-benchmark. Returns the median latency in milliseconds."""
     options = ["-h", HOST, "-p", str(port), "-c", str(clients), "-P", str(depth), "-n", str(requests), "-r", "10000000"]
     shown = subprocess.check_output([program("redis-benchmark"), *options, "--csv", *words], text=True)
-    return next(csv.DictReader(shown.splitlines()))
+    return float(next(csv.DictReader(shown.splitlines()))["p50_latency_ms"])
+
+
+def send_paced(port: int, words: list[str], requests: int, *_shape: int) -> float:
+    """As `send`, with one command every `PACE_SECONDS`."""
+    latencies = []
+    with redis.Redis(HOST, port) as client:
+        for _ in range(requests):
+            began = time.monotonic()
+            client.execute_command(*(each.replace("__rand_int__", str(began)) for each in words))
+            latencies.append(time.monotonic() - began)
+            time.sleep(max(0.0, PACE_SECONDS - latencies[-1]))
+    return statistics.median(latencies) * 1000
 
 
 def follower_port(region: Region) -> int:
@@ -73,43 +89,43 @@ def measure(home: Region, away: Region, names: list[str], seconds: float) -> Non
             requests, costs = int(clients * depth * seconds * 1000 / ROUND_TRIP_MS), []
             for region in (home, away):
                 if name == "pop":
-                    send(home.nodes[0].redis_port, ["RPUSH", "queue", *["job"] * 100], requests // 100 + 1, 1, 1)
+                    send(home.nodes[0].redis_port, ["RPUSH", "queue:", *["job"] * 100], requests // 100 + 1, 1, 1)
                     settle(pids)
                 port, began, before = follower_port(region), time.monotonic(), sum(map(cpu_seconds, pids))
-                figures = send(port, COMMANDS[name], requests, clients, depth)
+                median_ms = (send if clients > 1 else send_paced)(port, COMMANDS[name], requests, clients, depth)
                 settle(pids)
                 used = sum(map(cpu_seconds, pids)) - before - idle * (time.monotonic() - began)
                 costs.append(used / requests * 1e6)
             cells = name, clients, depth, *(f"{each:.1f}" for each in (*costs, costs[1] / costs[0]))
-            print("|", " | ".join(map(str, cells)), f"| {float(figures['p50_latency_ms']):.1f} |", flush=True)
+            print("|", " | ".join(map(str, cells)), f"| {median_ms:.1f} |", flush=True)
 
 
-def measure_at_home(home: Region, folder: Path, rounds: int) -> None:
+def measure_at_home(home: Region, folder: Path, names: list[str], rounds: int) -> None:
     """Print the leader's CPU for each command with either setting, which take turns."""
     leader = next(node for node, ring in zip(home.nodes, home.leadership(), strict=True) if ring["leader"] == node.name)
-    commands = {"set": ["SET", "plain:__rand_int__", "value"], "get": ["GET", "plain:__rand_int__"], **COMMANDS}
-    costs: dict[tuple[str, str], list[float]] = {}
-    for ordering in ["local", "home"] * rounds:
-        setting = "config", "set", f"replication.ordering={ordering}", "--yes", f"--node={HOST}:{leader.http_port}"
-        everwrite(*setting, cwd=folder)
-        for name, words in commands.items():
-            if name == "pop":
-                send(leader.redis_port, ["RPUSH", "queue", *["job"] * 100], HOME_REQUESTS // 100, 1, 1)
-            settle([leader.process.pid])
-            before = cpu_seconds(leader.process.pid)
-            send(leader.redis_port, words, HOME_REQUESTS, 50, 64)
-            costs.setdefault((name, ordering), []).append(cpu_seconds(leader.process.pid) - before)
+    port, pid = leader.redis_port, leader.process.pid
+    everwrite(
+        "config", "set", "buckets.local:.ordering=local", "--yes", f"--node={HOST}:{leader.http_port}", cwd=folder
+    )
     print("\n| Command | Local, us | Home, us | Ratio |\n" + "|---" * 4 + "|")
-    for name in commands:
-        local, ordered = (statistics.median(costs[name, each]) / HOME_REQUESTS * 1e6 for each in ("local", "home"))
-        print(f"| {name} | {local:.2f} | {ordered:.2f} | {ordered / local:.2f} |")
+    for name in names:
+        costs: dict[str, list[float]] = {"local:": [], "homed:": []}
+        for prefix in [*costs, *reversed(costs)] * rounds:
+            if name == "pop":
+                send(port, ["RPUSH", f"{prefix}queue:", *["job"] * 100], HOME_REQUESTS // 100, 1, 1)
+            settle([pid])
+            before = cpu_seconds(pid)
+            send(port, [prefix + each if ":" in each else each for each in COMMANDS[name]], HOME_REQUESTS, 50, 64)
+            costs[prefix].append(cpu_seconds(pid) - before)
+        local, ordered = (statistics.median(each) / HOME_REQUESTS * 1e6 for each in costs.values())
+        print(f"| {name} | {local:.2f} | {ordered:.2f} | {ordered / local:.2f} |", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--commands", nargs="+", choices=COMMANDS, default=list(COMMANDS))
     parser.add_argument("--seconds", type=float, default=5, help="of each forwarded run, if the nodes keep up")
-    parser.add_argument("--rounds", type=int, default=5, help="of each setting at the home")
+    parser.add_argument("--rounds", type=int, default=5, help="at the home; each runs both settings twice")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="everwrite-bench-") as name, ExitStack() as stack:
         folder = Path(name)
@@ -128,7 +144,7 @@ def main() -> None:
         for region in (home, away):
             region.wait_leaders()
         measure(home, away, arguments.commands, arguments.seconds)
-        measure_at_home(home, folder, arguments.rounds)
+        measure_at_home(home, folder, arguments.commands, arguments.rounds)
 
 
 if __name__ == "__main__":
