@@ -72,7 +72,7 @@ class Site:
     def assert_recognised(self, *names):
         found = json.loads(everwrite("preset", "suggest", self.urls[0], "--output=json", cwd=self.folder).stdout)
         assert found["arguments"] == [*names]
-        assert found["unknown"].keys() <= {*RECORDS, "barrier"}
+        assert all(each.startswith((*RECORDS, "barrier")) for each in found["unknown"]), found["unknown"]
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from everwrite.crdt.database_keys import client_key, database_number, database_of
+from everwrite.server.common.util.key_groups import group_keys
 
 __all__ = ["PREFIXES_MAX", "SLICE_SECONDS", "Following", "RecentUse", "RoundTrips", "Use"]
 
@@ -17,6 +18,7 @@ SLICES: Final = 6
 # The share of a database's ordered commands that makes a region its only user.
 NEARLY_ALL: Final = 0.9
 PREFIXES_MAX: Final = 8
+_NAME_BYTES_MAX: Final = 256
 
 
 class Use(msgspec.Struct, array_like=True, frozen=True):
@@ -28,9 +30,10 @@ class Use(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RoundTrips(msgspec.Struct, frozen=True):
-    """About how many ordered commands of other regions a node has run on a prefix in the last minute."""
+    """About how many ordered commands of other regions a node has run on a `KeyGroup` in the last minute."""
 
     database: int
+    pattern: str
     prefix: str
     count: int
 
@@ -40,25 +43,24 @@ class RecentUse:
 
     def __init__(self) -> None:
         self.latest: list[Use] = []
-        self._remote = deque[Counter[tuple[int, bytes]]](maxlen=SLICES)
+        # Each slice's remote commands, by database and sampled key.
+        self._remote = deque[Counter[tuple[int | None, str]]](maxlen=SLICES)
 
     def add(self, uses: list[Use], remote: int, sampled_keys: list[bytes]) -> None:
         """Take a slice, in which `remote` commands came from other regions."""
         self.latest = uses
-        prefixes = Counter((database_number(database_of(key)), _prefix_of(client_key(key))) for key in sampled_keys)
-        self._remote.append(Counter({each: round(n * remote / len(sampled_keys)) for each, n in prefixes.items()}))
+        names = (client_key(key)[:_NAME_BYTES_MAX].decode(errors="backslashreplace") for key in sampled_keys)
+        keys = Counter(zip((database_number(database_of(key)) for key in sampled_keys), names, strict=True))
+        self._remote.append(Counter({each: round(n * remote / len(sampled_keys)) for each, n in keys.items()}))
 
     def round_trips(self) -> list[RoundTrips]:
-        """The prefixes with the most ordered commands from other regions, for status."""
-        return [
-            RoundTrips(number, prefix.decode(errors="backslashreplace"), count)
-            for (number, prefix), count in sum(self._remote, Counter[tuple[int, bytes]]()).most_common(PREFIXES_MAX)
+        """The groups of keys with the most ordered commands from other regions, for status."""
+        counts = sum(self._remote, Counter[tuple[int | None, str]]())
+        found = [
+            RoundTrips(number or 0, pattern, prefix, sum(counts[number, name] for name in names))
+            for number, pattern, prefix, names in group_keys(counts)
         ]
-
-
-def _prefix_of(name: bytes) -> bytes:
-    """Up to the first separator, or empty. The rest of a key can be a secret, such as a session id."""
-    return name[: name.find(b":", 1) + 1]
+        return sorted(found, key=lambda each: -each.count)[:PREFIXES_MAX]
 
 
 class Following:

@@ -6,10 +6,10 @@ import random
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from everwrite.errors import BackupError, ConfigError
 from everwrite.server.services.backup.s3_settings import s3_options
@@ -85,21 +85,12 @@ class S3Bucket:
 
     def sizes(self, folder: str) -> dict[str, int]:
         """See `Destination`."""
-        sizes: dict[str, int] = {}
-        pages: Iterator[Sequence[Any]] | None = None
 
-        def next_page() -> Sequence[Any]:
-            nonlocal pages
-            # S3 lists in the order of the names, so a failed listing goes on after the last one.
-            current = pages or iter(self._lister.list(folder, offset=max(sizes, default=None), chunk_size=1))
-            pages = None
-            page = next(current, ())
-            pages = current
-            return page
+        def listing() -> dict[str, int]:
+            return {each["path"]: each["size"] for page in self._lister.list(folder) for each in page}
 
-        while page := self._retried(folder, next_page):
-            sizes.update((each["path"], each["size"]) for each in page)
-        return sizes
+        # A failed listing starts again: not every bucket lists by name, so the last name marks no position.
+        return self._retried(folder, listing)
 
     def delete(self, name: str) -> None:
         """See `Destination`."""

@@ -20,13 +20,13 @@ def ordering_notes(homes: Iterable[Mapping[str, Any]], round_trips: Iterable[Rou
         yield f"{each['name']} run in {each['region']} ({placement}, {each['failover']} failover)"
     if homes and voters == 2:
         yield WITHOUT_WITNESS
-    counts = Counter[tuple[int, str]]()
+    counts, prefixes = Counter[tuple[int, str]](), dict[str, set[str]]()
     for trips in round_trips:
-        counts[trips.database, trips.prefix] += trips.count
-    for (number, prefix), count in counts.most_common(PREFIXES_MAX):
-        setting = f"buckets.{prefix}.ordering=local" if prefix else f"databases.{number}.ordering=local"
-        keys = f"{prefix}*" if prefix else "other keys"
-        yield (
-            f"{keys} in database {number}: about {count:,} round trips in the last minute. "
-            f"`everwrite config set {shlex.quote(setting)}` ends them; {GIVES_UP}"
-        )
+        counts[trips.database, trips.pattern] += trips.count
+        prefixes.setdefault(trips.pattern, set()).add(trips.prefix)
+    for (number, pattern), count in counts.most_common(PREFIXES_MAX):
+        note = f"{pattern} in database {number}: about {count:,} round trips in the last minute"
+        # One node may know of other keys with the prefix.
+        if prefix := min(prefixes[pattern]):
+            note += f". `everwrite config set {shlex.quote(f'buckets.{prefix}.ordering=local')}` ends them; {GIVES_UP}"
+        yield note

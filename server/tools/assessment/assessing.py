@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any, Final
 
 from everwrite.errors import AuthenticationError, ServerError
 from everwrite.server.common.settings.presets.suggestions import Sample, suggest
+from everwrite.server.common.util.key_groups import masked
 from everwrite.server.tools.assessment import findings
 from everwrite.server.tools.assessment.census import Census
 from everwrite.server.tools.assessment.findings import Finding, Prefix, Trade
@@ -26,7 +28,9 @@ from everwrite.util.quantities import plural
 __all__ = ["Assessment", "Options", "assess"]
 
 _MULTI_KEY_COMMANDS: Final = {"exec", "eval", "evalsha", "fcall"}
-_SENTINEL_CHANNEL: Final = b"__sentinel__:hello"
+_SENTINEL_CHANNEL: Final = "__sentinel__:hello"
+# As Redis and Everwrite name a key in a refusal.
+_QUOTED_KEY: Final = re.compile(r"(?s)(?<=the ').*(?=' key)")
 # Below this, Redis's own buffers are much of its memory.
 _CROSS_CHECK_BYTES_MIN: Final = 8 << 20
 
@@ -91,7 +95,7 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
     found += findings.of_indexes(indexes)
     found += (Finding("data", "missing", "search index", reason) for reason in unreadable)
     found += (Finding("data", "ordered", "preset", reason) for reason in suggestion.uncovered)
-    if _SENTINEL_CHANNEL in sample.names:
+    if (None, _SENTINEL_CHANNEL.encode()) in sample.names:
         found.append(
             Finding("setting", "differs", "Sentinel", "Nodes answer as Sentinels: set `sentinel_master_name`.")
         )
@@ -102,7 +106,8 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
     ):
         text = "The regions are sharded, so the keys of one transaction or script need a common {hash tag}."
         found.append(Finding("command", "differs", "MULTI, EVAL", text))
-    prefixes = [each for each in findings.other_prefixes(sample, suggestion) if each.prefix != "__sentinel__:"]
+    prefixes = [each for each in findings.other_prefixes(sample, suggestion) if each.pattern != _SENTINEL_CHANNEL]
+    not_seen = [*report.warnings, *(problem["reason"] for problem in report.problems)]
     return Assessment(
         round(sum(census.types.values())),
         {name: round(count) for name, count in sorted(census.types.items())},
@@ -115,7 +120,7 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
         sizes,
         machines,
         settings,
-        [*report.warnings, *(problem["reason"] for problem in report.problems)],
+        [_QUOTED_KEY.sub(lambda key: masked(key[0]), text) for text in not_seen],
     )
 
 

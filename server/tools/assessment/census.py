@@ -20,6 +20,7 @@ from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.key_reader import KeyReader
 from everwrite.server.commands.rdb.values import Entry, RdbError, Value
 from everwrite.server.commands.types.form_table import BY_NAME, footprint, type_of
+from everwrite.server.common.util.key_groups import masked
 from everwrite.server.tools.transfer.connection import Words
 from everwrite.server.tools.transfer.loader import ARGUMENT_BYTES_MAX
 from everwrite.server.tools.transfer.report import Report
@@ -94,14 +95,14 @@ class Census:
 
     def skip(self, entry: Entry, reason: str, weight: float = 1) -> None:
         """Count a key that an import would leave out."""
-        count, example = self.skipped.get(reason) or (0, describe(entry._replace(offset=None)))
+        count, example = self.skipped.get(reason) or (0, _shown(entry))
         self.skipped[reason] = count + weight, example
         if reason == redis_bloom.NOT_CONVERTIBLE:
             self.name_filter(entry)
 
     def name_filter(self, entry: Entry) -> None:
         """Note a Bloom filter, whether or not it is counted."""
-        name = describe(entry._replace(offset=None))
+        name = _shown(entry)
         if len(self.filters) < _FILTERS_MAX:
             self.filters[name] = None
         elif name not in self.filters:
@@ -202,6 +203,10 @@ class Census:
                 # A scan's page has about as many elements as were asked for.
                 piece.size *= type_of(value).length(value) / count
                 piece.entry = Entry(database, key, value)
+
+
+def _shown(entry: Entry) -> str:
+    return describe(Entry(entry.database, masked(entry.key.decode(errors="backslashreplace")).encode(), None))
 
 
 def _length_command(kind: bytes) -> bytes:

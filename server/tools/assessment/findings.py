@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
@@ -13,7 +13,7 @@ from everwrite.server.commands.auth.rules import RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import BY_NAME
 from everwrite.server.commands.handlers.merges import BELOW_ROOT, Order
 from everwrite.server.common.settings.presets.catalog import select
-from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, is_typable, prefix_of
+from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, is_typable
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
 from everwrite.server.services.backup.index_copies import Described, IndexName, IndexRefused, definition_of
 from everwrite.server.tools.assessment.census import Census
@@ -86,8 +86,10 @@ class Trade(NamedTuple):
 
 
 class Prefix(NamedTuple):
-    """A prefix that no preset covers, with the number of its sampled `names`. Without `advice`, its types merge."""
+    """A `KeyGroup` that no preset covers, with the number of its sampled `names`. Without `advice`, its types merge."""
 
+    database: int | None
+    pattern: str
     prefix: str
     names: int
     types: list[str]
@@ -221,22 +223,19 @@ def _unknown_rules(rules: list[bytes]) -> Iterator[bytes]:
 
 def other_prefixes(sample: Sample, found: Suggestion) -> list[Prefix]:
     """The prefixes that no preset knows: first those with advice, and then by their number of names."""
-    types: dict[str, Counter[str]] = {prefix: Counter() for prefix in found.unknown}
+    types = defaultdict[str, set[str]](set)
     for fact in sample.facts:
         name, _, kind = fact.decode(errors="backslashreplace").rpartition("\0")
-        if " " not in kind and (prefix := prefix_of(name)) in types:
-            types[prefix][kind] += 1
-    prefixes = [
-        Prefix(prefix, count, sorted(types[prefix]), _advice(prefix, found.captured))
-        for prefix, count in found.unknown.items()
-    ]
+        if " " not in kind:
+            types[name].add(kind)
+    prefixes = []
+    for group in found.unknown:
+        kinds = sorted({kind for name in group.names for kind in types.get(name, ())})
+        advice = next((advice for words, advice in _ADVICE.items() if _has_word(group.pattern, words)), "")
+        if group in found.captured:
+            advice = "A preset would apply to these keys too: rename them if that is wrong."
+        prefixes.append(Prefix(group.database, group.pattern, group.prefix, len(group.names), kinds, advice))
     return sorted(prefixes, key=lambda each: not each.advice)
-
-
-def _advice(prefix: str, captured: Mapping[str, int]) -> str:
-    if prefix in captured:
-        return "A preset would apply to these keys too: rename them if that is wrong."
-    return next((advice for words, advice in _ADVICE.items() if _has_word(prefix, words)), "")
 
 
 def _has_word(prefix: str, words: str) -> bool:
@@ -249,12 +248,12 @@ def trades(found: Suggestion, prefixes: list[Prefix]) -> Iterator[Trade]:
     for name, preset in select(arguments).items():
         command = shlex.join(["everwrite", "preset", "apply", *(a for a in arguments if a.partition("=")[0] == name)])
         yield Trade(name, [*dict.fromkeys(preset.prefixes)], preset.round_trips, command, preset.gives_up)
-    for prefix, _, types, _ in prefixes:
-        costs = [_LOCK_COST] if _has_word(prefix, _LOCKS) else [_COSTS[kind] for kind in types if kind in _COSTS]
+    for _, pattern, prefix, _, types, _ in prefixes:
+        costs = [_LOCK_COST] if _has_word(pattern, _LOCKS) else [_COSTS[kind] for kind in types if kind in _COSTS]
         for round_trips, setting, gives_up in costs[:1]:
             command = shlex.join(["everwrite", "config", "set", f"buckets.{prefix}.{setting}"])
             can_be_named = prefix and is_typable(prefix) and "=" not in prefix
-            yield Trade(prefix, [prefix], round_trips, command if can_be_named else "", gives_up)
+            yield Trade(pattern, [prefix] * bool(prefix), round_trips, command if can_be_named else "", gives_up)
 
 
 def _is_accepted(argument: str) -> bool:

@@ -142,12 +142,14 @@ def suggest(source: str, sample: int, own: tuple[str, ...], output: str, **files
     with reporting(output) as report:
         keys = sample_file(at, sample, report) if isinstance(at, Path) else sample_server(at, sample, report)
     found = suggestions.suggest(keys, presets)
+    unknown, captured = ({str(each): len(each.names) for each in groups} for groups in (found.unknown, found.captured))
     if output == "json":
-        click.echo(json.dumps({**found._asdict(), "warnings": report.warnings}, indent=2))
+        shown = found._asdict() | {"unknown": unknown, "captured": captured, "warnings": report.warnings}
+        click.echo(json.dumps(shown, indent=2))
         return
     _list("optional presets that fit, by keys and channels", found.presets)
-    _list("unknown prefixes", found.unknown)
-    _list("WARNING: the presets would also apply to these; rename them if that is wrong", found.captured)
+    _list("unknown keys and channels", unknown)
+    _list("WARNING: the presets would also apply to these; rename them if that is wrong", captured)
     for reason in found.uncovered:
         echo_line(f"LEFT OUT: {reason}")
     if found.arguments:

@@ -78,7 +78,7 @@ def sample_pages(server: Connection, limit: int, sample: Sample, report: Report)
     if isinstance(channels, ErrorReply):
         report.warn(f"channels were left out: {channels}")
     else:
-        sample.names.extend(channels)
+        sample.names.extend((None, name) for name in channels)
     refusals = list[ErrorReply]()
     for database in server.databases:
         seen, total = set[int](), 0
@@ -115,11 +115,11 @@ def sample_entries(entries: Iterable[Entry], limit: int, sample: Sample, report:
         if counts[database] == limit + 1:
             _warn_of_limit(database, limit, report)
         if key.startswith(_BINDINGS) and isinstance(value, Set):
-            _add(sample, key, _binding_facts(database, key, value.members))
+            _add(sample, database, key, _binding_facts(database, key, value.members))
         elif isinstance(value, Stream):
-            _add(sample, key, _stream_facts(value.entries[-1:], [group.name for group in value.groups]))
+            _add(sample, database, key, _stream_facts(value.entries[-1:], [group.name for group in value.groups]))
         elif counts[database] <= limit and value is not None:
-            _add(sample, key, [type_of(value).name])
+            _add(sample, database, key, [type_of(value).name])
         yield entry
 
 
@@ -144,17 +144,17 @@ def _read_keys(
     kinds = dict(zip(keys, read(*((b"TYPE", key) for key in keys)), strict=True))
     for key, kind in kinds.items():
         if key.startswith(_BINDINGS):
-            _add(sample, key, _binding_facts(database, key, *read((b"SMEMBERS", key))))
+            _add(sample, database, key, _binding_facts(database, key, *read((b"SMEMBERS", key))))
         elif kind == b"stream":
             entries, groups = read((b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"), (b"XINFO", b"GROUPS", key))
-            _add(sample, key, _stream_facts(entries, [as_map(group)[b"name"] for group in groups]))
+            _add(sample, database, key, _stream_facts(entries, [as_map(group)[b"name"] for group in groups]))
         else:
-            _add(sample, key, [kind] if kind else [])
+            _add(sample, database, key, [kind] if kind else [])
     return kinds
 
 
-def _add(sample: Sample, key: bytes, facts: Iterable[bytes]) -> None:
-    sample.names.append(name := key[:NAME_BYTES_MAX])
+def _add(sample: Sample, database: int, key: bytes, facts: Iterable[bytes]) -> None:
+    sample.names.append((database, name := key[:NAME_BYTES_MAX]))
     sample.facts.extend(b"%b\0%b" % (name, fact[:NAME_BYTES_MAX]) for fact in facts)
 
 

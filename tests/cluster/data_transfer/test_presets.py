@@ -25,7 +25,7 @@ def test_suggest_apply_and_import(tmp_path):
         url, (here, there) = f"redis://{HOST}:{old.redis_port}", lab.clients()
         suggested = tool("preset", "suggest", url).stdout
         names = ["celery", "celery=emails", "django-sessions"]
-        assert suggested.endswith(f"[2J:\nrun: everwrite preset apply {' '.join(names)}\n")
+        assert suggested.endswith(f"[*:* (database 0)\nrun: everwrite preset apply {' '.join(names)}\n")
         assert "\x1b" not in suggested
         tool("export", "dump.rdb", "--from", url)
         assert tool("preset", "suggest", "dump.rdb").stdout == suggested

@@ -3,49 +3,49 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from everwrite.server.common.settings.presets.catalog import Preset, catalog
+from everwrite.server.common.util.key_groups import KeyGroup, group_keys, masked
 
-__all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "is_typable", "prefix_of", "suggest"]
+__all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "is_typable", "suggest"]
 
 # Longer names may be cut to this.
 NAME_BYTES_MAX: Final = 256
-_PREFIX: Final = re.compile(r"[^:]{0,20}:|\D*")
 _PRIORITY: Final = r"(\W{1,4}\d)?"
 
 
 class Sample(NamedTuple):
-    """The `names` of keys and channels, and `facts`: a key, a zero byte, and something that it holds.
+    """The `names` of keys with their databases, and those of channels with None.
 
-    That is its type; `stream FIELD GROUP` for each consumer group; or, for a binding of Celery, `queue NAME` and
-    `channel NAME`.
+    Each of the `facts` is a key, a zero byte, and something that it holds: its type; `stream FIELD GROUP` for each
+    consumer group; or, for a binding of Celery, `queue NAME` and `channel NAME`.
     """
 
-    names: list[bytes]
+    names: list[tuple[int | None, bytes]]
     facts: list[bytes]
 
 
 class Suggestion(NamedTuple):
-    """The `arguments` for `everwrite preset apply`, and numbers of names.
+    """The `arguments` for `everwrite preset apply`.
 
-    `presets`: by the preset whose library made them. `unknown`: the others, by prefix. `captured`: those of the
-    unknown ones that a suggested preset would change too. `uncovered`: why keys of a library got no argument.
+    `presets`: the number of names that each preset's library made. `unknown`: the other names. `captured`: the groups
+    of those that a suggested preset would change too. `uncovered`: why keys of a library got no argument.
     """
 
     arguments: list[str]
     presets: dict[str, int]
-    unknown: dict[str, int]
-    captured: dict[str, int]
+    unknown: list[KeyGroup]
+    captured: list[KeyGroup]
     uncovered: list[str]
 
 
 def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Suggestion:
     """Classify the keys and channels, with the built-in presets and the user's own `files`."""
-    texts, facts = ([each.decode(errors="backslashreplace") for each in part] for part in sample)
-    unknown, counts = texts, dict[str, int]()
+    names = [(database, name.decode(errors="backslashreplace")) for database, name in sample.names]
+    texts, facts = [text for _, text in names], [each.decode(errors="backslashreplace") for each in sample.facts]
+    recognised, counts = set[str](), dict[str, int]()
     arguments, covered, uncovered = list[str](), list[str](), list[str]()
     for name, preset in {**catalog(), **(files or {})}.items():
         signatures = preset.signatures
@@ -56,7 +56,7 @@ def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Sugges
         prefixes = {match.groupdict().get("prefix") or "" for match in matches}
         custom = sorted(each for each in prefixes if each and not each.startswith(preset.prefixes))
         own = [each for each in custom if is_typable(each)]
-        uncovered += (f"{name} cannot name the prefix {each}" for each in custom if each not in own)
+        uncovered += (f"{name} cannot name the prefix {masked(each)}" for each in custom if each not in own)
         if not preset.rules[0].prefixes:
             uncovered += [" ".join([f"{name} needs a prefix.", *preset.notes[:1]])] * ("" in prefixes)
         elif preset.additive or not custom or any(match.string.startswith(preset.prefixes) for match in matches):
@@ -69,9 +69,10 @@ def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Sugges
         known = {match.string for match in (*matches, *_matches((*preset.other_keys, *patterns), texts))}
         known |= {match.string.rpartition("\0")[0] for match in matches if "\0" in match.string}
         counts[name] = sum(text in known for text in texts)
-        unknown = [text for text in unknown if text not in known]
-    captured = (text for text in unknown if text.startswith(tuple(covered)))
-    return Suggestion(arguments, counts, _by_prefix(unknown), _by_prefix(captured), uncovered)
+        recognised |= known
+    unknown = group_keys((each for each in names if each[1] not in recognised), recognised)
+    captured = [group for group in unknown if any(text.startswith(tuple(covered)) for text in group.names)]
+    return Suggestion(arguments, counts, unknown, captured, uncovered)
 
 
 def _matches(patterns: Iterable[str], texts: list[str]) -> list[re.Match[str]]:
@@ -81,12 +82,3 @@ def _matches(patterns: Iterable[str], texts: list[str]) -> list[re.Match[str]]:
 def is_typable(prefix: str) -> bool:
     """Whether a prefix of a decoded name can be given on the command line."""
     return prefix.isprintable() and not {*prefix} & {",", "\\"}
-
-
-def prefix_of(name: str) -> str:
-    """The prefix under which `Suggestion.unknown` counts a name."""
-    return match[0] if (match := _PREFIX.match(name)) else ""
-
-
-def _by_prefix(texts: Iterable[str]) -> dict[str, int]:
-    return dict(Counter(map(prefix_of, texts)).most_common())

@@ -163,10 +163,10 @@ def _report(found: Assessment, regions: int, witness: str | None) -> Iterator[st
         ]
         yield from _section(heading, rows, "nothing that was seen" * (status == "missing"))
     yield from _section("Round trips outside the home, and how to trade them away", list(_trades(found)))
-    prefixes = [
-        (each.prefix or "(none)", f"{each.names:,} {'/'.join(each.types) or 'sampled'}. {each.advice}".strip())
-        for each in found.prefixes[:PREFIXES_SHOWN]
-    ]
+    prefixes = []
+    for each in found.prefixes[:PREFIXES_SHOWN]:
+        kind = "channels" if each.database is None else f"{'/'.join(each.types) or 'keys'} in database {each.database}"
+        prefixes.append((each.pattern, f"{each.names:,} {kind}. {each.advice}".strip()))
     if more := len(found.prefixes[PREFIXES_SHOWN:]):
         prefixes.append((f"and {more:,} more", "see --output json"))
     yield from _section("Prefixes of no known library", prefixes)
@@ -179,8 +179,8 @@ def _report(found: Assessment, regions: int, witness: str | None) -> Iterator[st
 
 def _trades(found: Assessment) -> Iterator[tuple[str, str]]:
     for each in found.trades[:PREFIXES_SHOWN]:
-        yield each.name or "(none)", each.round_trips
-        if each.prefixes != [each.name]:
+        yield each.name, each.round_trips
+        if not all(map(each.name.startswith, each.prefixes)):
             yield "", textwrap.shorten(f"prefixes: {' '.join(each.prefixes)}", 80, placeholder=" ...")
         if each.command:
             yield from (("", f"optional: {each.command}"), ("", f"gives up: {each.gives_up}"))

@@ -49,25 +49,33 @@ def test_a_cluster_file_with_a_bad_preset_is_refused(name, cause):
         cluster.config_of(cluster.members[0], (), joins=False)
 
 
+def sample_of(keys, facts):
+    return Sample([(0, key) for key in keys], facts)
+
+
+def sizes(groups):
+    return {group.pattern: len(group.names) for group in groups}
+
+
 def test_own_queues_and_prefixes_are_found():
     keys = b"_kombu.binding.tasks emails emails:3 emails_sent:1 "
     keys += b"{q}:mail:stalled-check {q}:mail:7 shop:1:django.contrib.sessions.cacheabc cart:1 cart:2"
-    found = suggest(Sample(keys.split(), [b"_kombu.binding.tasks\0queue emails"]))
+    found = suggest(sample_of(keys.split(), [b"_kombu.binding.tasks\0queue emails"]))
     assert found.arguments == [
         "bullmq={q}:", "celery", "celery=emails", "django-sessions=shop:1:django.contrib.sessions",
     ]  # fmt: skip
-    assert (found.unknown, found.captured) == ({"cart:": 2, "emails_sent:": 1}, {"emails_sent:": 1})
+    assert (sizes(found.unknown), sizes(found.captured)) == ({"cart:*": 2, "emails_sent:*": 1}, {"emails_sent:*": 1})
 
 
 def test_common_words_alone_do_not_suggest_sidekiq():
     keys = [b"retry", b"deadline:1", b"", b"\xff7"]
-    assert suggest(Sample(keys, [])).arguments == []
-    assert suggest(Sample([*keys, b"queues"], [])).captured == {"deadline:": 1}
+    assert suggest(sample_of(keys, [])).arguments == []
+    assert sizes(suggest(sample_of([*keys, b"queues"], [])).captured) == {"deadline:*": 1}
 
 
 def test_a_library_whose_prefix_cannot_be_named_is_reported():
-    found = suggest(Sample([b"a,b"], [b"a,b\0stream __data__ group"]))
-    assert (found.arguments, found.presets, found.unknown) == ([], {"faststream": 1}, {})
+    found = suggest(sample_of([b"a,b"], [b"a,b\0stream __data__ group"]))
+    assert (found.arguments, found.presets, found.unknown) == ([], {"faststream": 1}, [])
     assert found.uncovered == ["faststream cannot name the prefix a,b"]
 
 
@@ -109,7 +117,8 @@ def test_a_file_is_applied_with_its_exceptions(saved):
     }  # fmt: skip
     assert (homes, kept) == (["lock:"], {})
     assert plan(presets.values(), changes, homes) == ({}, [], {})
-    assert suggest(Sample([b"lock:1", b"other:1"], []), presets)[:3] == ([file], {file: 1}, {"other:": 1})
+    found = suggest(sample_of([b"lock:1", b"other:1"], []), presets)
+    assert (found.arguments, found.presets, sizes(found.unknown)) == ([file], {file: 1}, {"other:*": 1})
 
 
 @pytest.mark.parametrize(

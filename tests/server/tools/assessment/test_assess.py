@@ -1,5 +1,6 @@
 """`everwrite assess` of files and of real servers. bench/tools/assessing.py compares its sizes with real imports."""
 
+import base64
 import json
 import random
 import time
@@ -85,7 +86,7 @@ def test_the_cluster_file_is_accepted_and_names_stay_text(run, tmp_path):
     binding = Set([b'k\x06\x16\x06\x16em"ails\xf0\x9f\x93\xa7', b"k\x06\x16\x06\x16bad\x1b[2J"])
     entries = [
         Entry(0, b"_kombu.binding.tasks", binding),
-        Entry(0, b"to\x1b[2J\n\xff:1", List([b"a"])),
+        Entry(0, b"to\x1b[J\n:\xff", List([b"a"])),
         Entry(5, b"lock:1", b"x"),
         Entry(16, b"far\x07", b"x"),
     ]
@@ -94,7 +95,7 @@ def test_the_cluster_file_is_accepted_and_names_stay_text(run, tmp_path):
     assert output.replace("\n", "").isprintable()
     assert "Keys: 3 (1 list, 1 set, 1 string) in database 0, 5" in output
     assert r"1 key would be left out, such as key 'far\x07' (database 16)" in output
-    assert r"to\x1b[2J\n\xff:" in output
+    assert r"to\x1b[J\n:*" in output
     assert ("name=bad" in output, "name=good" in output) == (True, False)
     assert "optional: everwrite config set buckets.lock:.ordering=local" in output
     assert "gives up: Two regions can hold the same lock." in output
@@ -109,6 +110,17 @@ def test_the_cluster_file_is_accepted_and_names_stay_text(run, tmp_path):
     node = tomllib.loads((tmp_path / "shop/nodes/us-2/us-2.toml").read_text())
     assert node["witness"] == "tie@tie-0.db.example:7381"
     assert "presets" not in node, "a preset gives something up, so the operator chooses it"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("output", ["text", "json"])
+def test_no_session_id_is_printed(run, tmp_path, output):
+    tokens = [base64.urlsafe_b64encode(random.Random(seed).randbytes(30)) for seed in range(300)]
+    entries = [Entry(database, b"laravel_cache:" + token, b"x") for database in (1, 16) for token in tokens]
+    shown = run("assess", rdb(tmp_path / "dump.rdb", entries), "--regions=eu", f"--output={output}").stdout
+    assert [token for token in tokens if token[8:16].decode() in shown] == []
+    assert "such as key 'laravel_cache:*' (database 16)" in shown
+    assert shown.count("laravel_cache:") < 9
 
 
 def test_bad_input_leaves_the_cluster_file_alone(run, tmp_path):
@@ -293,7 +305,7 @@ def test_all_shards_of_a_redis_cluster_are_read(start):
     second.rpush("{a}:1", 1)
     found = assessed(port)
     assert (found.types, found.settings) == ({"list": 1, "string": 1}, {"redis_cluster": True})
-    assert sorted(sample_server(Endpoint(HOST, port), 10, Report(print)).names) == [b"{a}:1", b"{b}:1"]
+    assert sorted(sample_server(Endpoint(HOST, port), 10, Report(print)).names) == [(0, b"{a}:1"), (0, b"{b}:1")]
     # The other shard does not have this user.
     first.execute_command("ACL", "SETUSER", "limited", "on", ">secret", "~*", "+@all")
     found = assessed(port, "limited")

@@ -23,5 +23,5 @@ def test_queues_and_the_control_channel_are_found_with_any_separator(separator, 
     sample = Sample([], [])
     for exchange, parts in bindings.items():
         name = f"_kombu.binding.{exchange}".encode()
-        _add(sample, name, _binding_facts(5, name, [separator.join(parts).encode()]))
+        _add(sample, 5, name, _binding_facts(5, name, [separator.join(parts).encode()]))
     assert suggest(sample).arguments == ["celery", "celery=/5.shop.pidbox", f"celery={queue}"]
