@@ -65,7 +65,9 @@ class Upgrade:
         self._writes, self._seed = writes, seed
         self._features, self.ownership = FeatureChecks(self.nodes), OwnershipChecks(home, away)
         self._quorums, self._session = Load(home, 2, seed), FeatureSessionLoad(self.nodes, seed)
-        self.transactions = [TransactionLoad(region, seed) for region in (home, away)]
+        # Each region writes keys of its own, and keys whose home is the other one.
+        writers = (home, ""), (away, ""), (home, "at-away:"), (away, "at-home:")
+        self.transactions = [TransactionLoad(region, seed, prefix) for region, prefix in writers]
         self.clients = [self._session, *self.transactions]
         self._running: list[Any] = []
 

@@ -19,18 +19,19 @@ PAUSE_SECONDS = 0.02
 class TransactionLoad:
     """Sends each transaction once, to any node of a region. Each records its number in three keys."""
 
-    def __init__(self, region: Region, seed: int) -> None:
+    def __init__(self, region: Region, seed: int, prefix: str = "") -> None:
         self.acknowledged: list[int] = []
         self.stopping = threading.Event()
         self._region, self._rng = region, random.Random(seed)
-        self._list, self._hash, self._count = (f"{{{region.name}}}:{name}" for name in ("list", "hash", "count"))
+        self._tag = f"{prefix}{{{region.name}}}"
+        self._list, self._hash, self._count = (f"{self._tag}:{name}" for name in ("list", "hash", "count"))
         self._unknown: set[int] = set()
         self._refused = 0
         self._gap_seconds_max = 0.0
 
     def __str__(self) -> str:
         return (
-            f"{self._region.name} committed {len(self.acknowledged)} transactions ({self._refused} refused, "
+            f"{self._tag} committed {len(self.acknowledged)} transactions ({self._refused} refused, "
             f"{len(self._unknown)} unknown, longest gap {self._gap_seconds_max:.1f} s)"
         )
 
