@@ -4,7 +4,8 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint32_t, uint6
 from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.change cimport (
-    CHANGE_STAMPED, PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, part_next,
+    CHANGE_STAMPED, PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_YIELDS, Change,
+    Part, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, no_sum, register_item
@@ -15,7 +16,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.changes.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
-from everwrite.keys.delete_wins cimport stamp_basis
+from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION, stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
 from everwrite.keys.keyspace cimport Keyspace
@@ -40,6 +41,9 @@ cdef enum:
     STAMPED_REGISTER = 9         # head flags: a register and rows
     STAMPED_BYTES = 43           # flags, dot, one row: origin, flags, context, basis
     STAMPED_ROW = 32             # row flags
+    ORDERED_REGISTER = 10        # head flags: a ranked register and rows
+    RANK_BYTES = 9               # of its rank, and no overwritten value
+    ORDERED_STAMP = CHANGE_STAMPED | STAMP_YIELDS | STAMP_ORDERED
 
 
 cdef inline uint8_t* _put_varint(uint8_t* at, uint64_t value) noexcept nogil:
@@ -107,8 +111,6 @@ cdef int _find_plain(
     cdef Slice stored
     cdef int found, row_flags
     if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY or keys.delete_wins(key):
-        return Status.WOULD_BLOCK
-    if keys.yields_in(key):
         return Status.WOULD_BLOCK
     room[0] = <uint8_t>SPACE_USER
     memcpy(&room[1], key.data, key.size)
@@ -188,15 +190,18 @@ cdef inline int _set_plain(Keyspace keys, Slice key, uint64_t key_hash, Slice va
     cdef int status = Status.WOULD_BLOCK
     cdef size_t i
     cdef fixed_t number
+    cdef bint yields = keys.yields_in(key)
     if value.size <= SHORT_VALUE and not keys.keeps_siblings(key):
         # It arrives while the key is looked for.
         for i in range(0, min(value.size, <size_t>AWAITED), 64):
             prefetch_line(value.data + i)
         status = _find_plain(keys, &plain, room, key, key_hash, keys.own_origin)
-    if status != 1 or plain.form == PLAIN_COUNTER or (if_absent and plain.form):
+    if status != 1 or plain.form == PLAIN_COUNTER or ((if_absent or yields) and plain.form):
         return Status.WOULD_BLOCK
+    if yields:
+        plain.basis = stamp_basis(keys, plain.name, True) | YIELD_MARK
     # A number takes increments, so it needs a stamp. Other values may survive an eviction.
-    if keys.evictions_win(key) and (plain.basis or parse_fixed(value, &number)):
+    elif keys.evictions_win(key) and (plain.basis or parse_fixed(value, &number)):
         _stamp_plain(keys, &plain)
     elif plain.basis:
         return Status.WOULD_BLOCK
@@ -206,7 +211,7 @@ cdef inline int _set_plain(Keyspace keys, Slice key, uint64_t key_hash, Slice va
 cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
     cdef Plain plain
-    if _find_plain(keys, &plain, room, key, key_hash, keys.own_origin) != 1:
+    if keys.yields_in(key) or _find_plain(keys, &plain, room, key, key_hash, keys.own_origin) != 1:
         return Status.WOULD_BLOCK
     if plain.form == PLAIN_COUNTER or plain.basis:
         return Status.WOULD_BLOCK
@@ -221,20 +226,22 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
     cdef Reader r = reader_of(change.parts)
     cdef Plain plain
     cdef Part part
+    cdef bint yields = change.stamp == ORDERED_STAMP and 0 < change.basis <= change.dot.timestamp
     if (
         change.flags or change.key.data[0] != SPACE_USER or change.previous >= change.dot.timestamp
         or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1 or reader_left(&r)
         or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE or change.deleted.timestamp
         or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0 and not change.basis))
-        or change.stamp > CHANGE_STAMPED or vector_covers(&keys.horizon.top, change.dot.origin, change.dot.timestamp)
+        or (change.stamp > CHANGE_STAMPED and not yields)
+        or vector_covers(&keys.horizon.top, change.dot.origin, change.dot.timestamp)
     ):
         return Status.WOULD_BLOCK
     if (
         _find_plain(keys, &plain, room, key, key_hash, change.dot.origin) != 1 or plain.form == PLAIN_COUNTER
-        or plain.dot.timestamp != change.previous or dot_compare(plain.dot, part.over) != 0
+        or plain.dot.timestamp != change.previous or dot_compare(plain.dot, part.over) != 0 or (yields and plain.form)
     ):
         return Status.WOULD_BLOCK
-    plain.basis = change.basis
+    plain.basis = change.basis | (YIELD_MARK if yields else 0)
     return _write_register(keys, &plain, change.dot, part.value, part.flags == REGISTER_TOMBSTONE)
 
 
@@ -246,7 +253,9 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     cdef size_t part_size = COUNTER_PART
     cdef Plain plain
     cdef Dot dot
-    if _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1 or plain.form not in (PLAIN_COUNTER, 0):
+    if keys.yields_in(key) or _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1:
+        return Status.WOULD_BLOCK
+    if plain.form not in (PLAIN_COUNTER, 0):
         return Status.WOULD_BLOCK
     if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
         return Status.WOULD_BLOCK
@@ -301,17 +310,25 @@ cdef inline Dot _next_dot(Keyspace keys) noexcept nogil:
 
 
 cdef int _write_register(Keyspace keys, Plain* plain, Dot dot, Slice value, bint tombstone) noexcept nogil:
-    cdef uint8_t head[STAMPED_BYTES + SHORT_VALUE]
+    cdef uint8_t head[STAMPED_BYTES + RANK_BYTES + SHORT_VALUE]
     cdef size_t head_size = PLAIN_BYTES
+    cdef uint64_t mark = plain.basis & YIELD_MARK
     cdef uint8_t part[REGISTER_HEAD + 3]
     head[0] = <uint8_t>(PLAIN_TOMBSTONE if tombstone else PLAIN_REGISTER)
     _put_dot(&head[1], dot)
     if plain.basis:
-        plain.basis = min(plain.basis, dot.timestamp)
-        head[0], head[17], head[26], head_size = STAMPED_REGISTER, 1, STAMPED_ROW, STAMPED_BYTES
-        store_u64(&head[18], dot.origin)
-        store_u64(&head[27], dot.timestamp)
-        store_u64(&head[35], plain.basis)
+        plain.basis = min(plain.basis ^ mark, dot.timestamp) | mark
+        head[0] = ORDERED_REGISTER if mark else STAMPED_REGISTER
+        if mark:
+            store_u64(&head[head_size], plain.basis)
+            head[head_size + 8] = 0
+            head_size += RANK_BYTES
+            keys.lsm.format_version = max(keys.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
+        head[head_size], head[head_size + 9] = 1, STAMPED_ROW
+        store_u64(&head[head_size + 1], dot.origin)
+        store_u64(&head[head_size + 10], dot.timestamp)
+        store_u64(&head[head_size + 18], plain.basis)
+        head_size += STAMPED_BYTES - PLAIN_BYTES
     if value.size:
         memcpy(&head[head_size], value.data, value.size)
     part[0] = <uint8_t>PART_REGISTER
@@ -364,14 +381,14 @@ cdef int _write_plain(
         at[0] = <uint8_t>FRAME_CHANGES
         at += 1
     at = _put_varint(at, size)
-    at[0] = <uint8_t>(CHANGE_STAMPED if plain.basis else 0)
+    at[0] = ORDERED_STAMP if plain.basis & YIELD_MARK else <int>CHANGE_STAMPED if plain.basis else 0
     at = _put_dot(at + 1, dot)
     store_u64(at, plain.dot.timestamp)
     at = _put_varint(at + 8, plain.name.size)
     memcpy(at, plain.name.data, plain.name.size)
     at += plain.name.size
     if plain.basis:
-        store_u64(at, plain.basis)
+        store_u64(at, plain.basis & ~YIELD_MARK)
         at = _put_varint(at + 8, 0)
     memcpy(at, part.data, part.size)
     at += part.size
@@ -411,7 +428,7 @@ cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head, 
         before = register_item(plain.dot, place)
     elif plain.form == PLAIN_COUNTER:
         before = counter_item(plain.dot, <uint64_t>plain.total, place)
-    if head.data[0] == PLAIN_REGISTER or head.data[0] == STAMPED_REGISTER:
+    if head.data[0] == PLAIN_REGISTER or head.data[0] == STAMPED_REGISTER or head.data[0] == ORDERED_REGISTER:
         after = register_item(dot, place)
     elif head.data[0] == PLAIN_COUNTER:
         after = counter_item(dot, load_u64(head.data + 27), place)

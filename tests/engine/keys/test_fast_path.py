@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import everwrite
-from everwrite.bindings import access
+from everwrite.bindings import access, siblings
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.fs.memory_files import MemoryFiles
@@ -27,6 +27,7 @@ VALUES = st.one_of(
 )
 STEPS = st.one_of(
     st.tuples(st.just("set"), KEYS, VALUES),
+    st.tuples(st.just("ordered"), KEYS, VALUES),
     st.tuples(st.just("delete"), KEYS),
     st.tuples(st.just("increment"), KEYS),
     st.tuples(st.just("add"), KEYS),
@@ -65,6 +66,12 @@ def take(db, other, quick, name, arguments):
                 native.put(db, key, value)  # the general way by itself: the key has a deadline
             else:
                 native.put(db, key, value, keep_ttl=True)
+        case "ordered":
+            siblings.set_peers(db, other_regions=True)
+            db._keyspace.yields = True
+            take(db, other, quick, "set", arguments)
+            db._keyspace.yields = False
+            siblings.set_peers(db, other_regions=False)
         case "delete":
             if quick:
                 db.delete(arguments[0])
