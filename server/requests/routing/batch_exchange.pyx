@@ -37,7 +37,10 @@ cdef enum:
     PAIR_BYTES = 4                      # of the header of an array of two
     GATHER_COMMANDS = 256               # a batch of this many writes is not held back
     SLOTS_AHEAD = 4                     # prefetch distance
-    AWAY_GATHER_NS = 2_000_000          # between two batches to a node of another region
+    # Between two batches to a node of another region: the least time, what each command in flight adds, the most.
+    AWAY_GAP_NS = 2_000_000
+    AWAY_COMMAND_NS = 8000
+    AWAY_GAP_NS_MAX = 10_000_000
 
 cdef dict _REFUSALS = {
     BATCH_ACCEPTED: "",
@@ -174,12 +177,13 @@ cdef class BatchExchange:
     cdef int64_t _next_departure(self, const Batch* batch) noexcept nogil:
         """When a batch may leave for another region. Each costs both regions some requests, whatever its size."""
         cdef const Batch* before = self.queue.batches
-        cdef int64_t due_ns = 0
+        cdef int64_t sent_ns = 0, gap_ns = AWAY_GAP_NS
         while before != NULL:
             if before.state == BATCH_SENT and before.member == batch.member and before.sent_ns <= batch.opened_ns:
-                due_ns = max(due_ns, before.sent_ns + AWAY_GATHER_NS)
+                sent_ns = max(sent_ns, before.sent_ns)
+                gap_ns += before.count * AWAY_COMMAND_NS
             before = before.next
-        return due_ns
+        return sent_ns + min(gap_ns, <int64_t>AWAY_GAP_NS_MAX) if sent_ns else 0
 
     cdef int _send(self, Batch* batch, int64_t now) except -1:
         cdef int64_t left = batch.deadline_ns - monotonic_ns()
