@@ -12,6 +12,7 @@ from typing import NamedTuple
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport row_live
+from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION
 from everwrite.keys.keyspace cimport POLICY_CUSTOM, POLICY_DELETE_WINS, POLICY_LWW, POLICY_SIBLINGS, SetFlag
 from everwrite.types.strings.siblings cimport op_sibling_write, op_siblings
 from everwrite.replica.store cimport Store
@@ -64,12 +65,17 @@ def set_policies(Store store not None, policies):
     store.unlock()
 
 
-def set_peers(Store store not None, *, bint other_regions, unsigned int region_count=0):
-    """Tell the store whether other regions write its keys, and how many regions there are (0: unknown)."""
+def set_peers(Store store not None, *, bint other_regions, unsigned int region_count=0, bint finalized=True):
+    """Tell the store whether other regions write its keys, and how many regions there are (0: unknown).
+
+    `finalized`: all of them can read yielding writes. The store then keeps a manifest that release 0.6 refuses.
+    """
     with nogil:
         store.lock()
     store.keyspace.has_other_regions = other_regions
     store.keyspace.region_count = region_count
+    if other_regions and finalized:
+        store.keyspace.lsm.format_version = max(store.keyspace.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
     store.unlock()
 
 

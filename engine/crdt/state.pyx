@@ -37,8 +37,9 @@ cdef enum HeadFlag:
 
 cdef enum RankFlag:
     # In the top bits of a stored rank.
+    RANK_FOLD = 1
     RANK_YIELDS = 2
-    RANK_TOMBSTONE = 1
+    RANK_TOMBSTONE = 3      # of a yielding write
     RANK_BITS = 62
 
 cdef enum RowFlag:
@@ -432,8 +433,8 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
         head.has_register = True
         head.dot = _get_dot(&r)
         head.rank = get_u64(&r)
-        if head.rank >> RANK_BITS & RANK_YIELDS:
-            head.yields, head.tombstone = True, head.rank >> RANK_BITS & RANK_TOMBSTONE
+        if head.rank >> RANK_BITS:
+            head.yields, head.tombstone = head.rank >> RANK_BITS != RANK_FOLD, head.rank >> RANK_BITS == RANK_TOMBSTONE
             head.rank &= (<uint64_t>1 << RANK_BITS) - 1
             head.overwritten = get_varint(&r)
         r.failed |= not 0 < head.rank <= head.dot.timestamp
@@ -472,8 +473,10 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
 
 cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
     cdef uint8_t flags = 0
-    cdef uint64_t rank_flags = RANK_YIELDS | RANK_TOMBSTONE * (head.tombstone != 0) if head.yields else 0
+    cdef uint64_t rank_flags = RANK_FOLD if head.rank and head.overwritten else 0
     cdef int failed
+    if head.yields:
+        rank_flags = RANK_TOMBSTONE if head.tombstone else RANK_YIELDS
     if head.has_register:
         flags |= HeadFlag.IS_RANKED if head.rank else HeadFlag.HAS_REGISTER
         if head.tombstone:
@@ -504,7 +507,7 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         failed |= _put_dot(into, head.dot)
         if head.rank:
             failed |= put_u64(into, head.rank | rank_flags << RANK_BITS)
-        if head.yields:
+        if rank_flags:
             failed |= put_varint(into, head.overwritten)
     if head.has_expiry:
         failed |= _put_dot(into, head.expiry_dot)

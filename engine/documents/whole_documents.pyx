@@ -6,12 +6,12 @@ from libc.string cimport memchr, memcmp, memmove
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.positions cimport Place, place_between, place_name
-from everwrite.crdt.state cimport KIND_JSON, KIND_NONE, Element, element_has_increments, element_live, head_count
+from everwrite.crdt.state cimport KIND_JSON, Element, element_has_increments, element_live, head_count
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.types.json.json_edits cimport put_json_runs
+from everwrite.types.json.json_edits cimport put_json_runs, put_root_removals
 from everwrite.types.json.json_format cimport (
     JSON_ARRAY, JSON_OBJECT, JSON_RUN, JSON_RUN_ARRAY_MIN, JSON_RUN_PATH_MAX, json_is_trace,
 )
@@ -236,10 +236,9 @@ cdef int op_document_set(Keyspace keys, Slice key, Slice text) noexcept nogil:
     cdef Parser p
     if text.size > TEXT_BYTES_MAX or keys.begin_as(key, KIND_JSON) < 0:
         return Status.WOULD_BLOCK
-    cdef bint replaces = not keys.expired and head_count(&keys.head, KIND_JSON) != 0
     p.at, p.end = text.data, text.data + text.size
     buffer_init(&p.name)
-    cdef int status = delta_begin(keys) or put_removals(keys, KIND_NONE if replaces else KIND_JSON)
+    cdef int status = delta_begin(keys) or put_root_removals(keys)
     status = status or place_between(empty_slice(), empty_slice(), keys.own_origin, keys.clock.last, &p.place)
     status = status or put_u8(&p.name, 0) or _parse_value(keys, &p, 0, 1, 0)
     buffer_free(&p.name)

@@ -5,6 +5,7 @@ whose basis is below the key's newest such delete is *defeated*, and none of its
 
 A *yielding* origin is also defeated by a plain SET or delete above its basis. Ordered commands make their origin
 yield. A row has one basis, so its plain updates of the key then yield too, until they are stable or it writes it anew.
+Adds to a HyperLogLog or Bloom filter yield as well: they rewrite older items, which a delete must not leave behind.
 
 Thread safety: needs the lock. All functions work on the loaded key.
 """
@@ -13,7 +14,7 @@ from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport STAMP_YIELDS, Change
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport YIELD_MARK, Head, Row
+from everwrite.crdt.state cimport KIND_BLOOM, KIND_HYPERLOGLOG, YIELD_MARK, Head, Row, head_count
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
@@ -43,11 +44,17 @@ cdef inline bint has_yielding_rows(const Head* head) noexcept nogil:
     return False
 
 
+cdef inline bint may_yield(Keyspace keys) noexcept nogil:
+    """Whether other regions write the loaded key, and can all read yielding writes."""
+    return keys.lsm.format_version >= YIELDING_MANIFEST_VERSION and keys.is_shared(keys.loaded_key())
+
+
+cdef inline bint has_shared_sketch(Keyspace keys) noexcept nogil:
+    return (head_count(&keys.head, KIND_HYPERLOGLOG) or head_count(&keys.head, KIND_BLOOM)) and may_yield(keys)
+
+
 # Drop a stable delete from the loaded head, as a compaction may have done on other replicas.
 cdef void forget_stable_delete(Keyspace keys) noexcept nogil
-# Whether the key has a HyperLogLog or Bloom filter that other regions may write. Their adds rewrite older items, which
-# would survive a concurrent delete with them, so its deletes win under every policy.
-cdef bint has_shared_sketch(Keyspace keys) noexcept nogil
 cdef bint stamps_writes(Keyspace keys) noexcept nogil
 # The least basis of a local update of the key with this entry key.
 cdef uint64_t stamp_basis(Keyspace keys, Slice entry_key, bint creates) noexcept nogil

@@ -10,8 +10,8 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_BITS, KIND_BLOOM, KIND_HYPERLOGLOG, SPACE_USER, YIELD_MARK, Head, Replacement, Row,
-    head_context, head_count, head_expired, head_find, head_is_fold, head_kind, head_row, reset_row, rows_find,
+    ELEMENT_KINDS, KIND_BITS, SPACE_USER, YIELD_MARK, Head, Replacement, Row, head_context, head_expired, head_find,
+    head_is_fold, head_kind, head_row, reset_row, rows_find,
 )
 from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
@@ -44,12 +44,6 @@ cdef void forget_stable_delete(Keyspace keys) noexcept nogil:
         keys.head.deleted = Dot(0, 0)
 
 
-cdef bint has_shared_sketch(Keyspace keys) noexcept nogil:
-    if not keys.head.collection_count or not keys.is_shared(keys.loaded_key()):
-        return False
-    return head_count(&keys.head, KIND_HYPERLOGLOG) != 0 or head_count(&keys.head, KIND_BLOOM) != 0
-
-
 cdef bint stamps_writes(Keyspace keys) noexcept nogil:
     if keys.key.data[0] != SPACE_USER:
         return False
@@ -58,7 +52,6 @@ cdef bint stamps_writes(Keyspace keys) noexcept nogil:
     return (
         keys.delete_wins(keys.loaded_key())
         or keys.evictions_win(keys.loaded_key())
-        or has_shared_sketch(keys)
         or _has_unstable_delete(keys)
         or (own != NULL and 0 < own.basis < YIELD_MARK and not _is_row_stable(keys, own))
     )
@@ -119,10 +112,15 @@ cdef int _effects_of(const Change* change) noexcept nogil:
     return 0
 
 
-cdef bint _may_meet_late_delete(Keyspace keys) noexcept nogil:
-    """Whether a delete of the absent key's earlier value may still arrive. Not if this command has deleted it."""
+cdef bint _may_meet_late_release(Keyspace keys) noexcept nogil:
+    """Whether the absent key may be a lock whose earlier holder's DEL has yet to arrive.
+
+    Only a TTL frees a lock before its release arrives, and a plain SET takes no lock.
+    """
     cdef const Head* head = &keys.head
     cdef size_t i
+    if not head.has_expiry or (head.has_register and not (head.tombstone or head.yields)):
+        return False
     if keys.atomic and head.yields and head.tombstone and head.dot.origin == keys.own_origin:
         if head.dot.timestamp > keys.counts.timestamp:
             return False
@@ -130,12 +128,6 @@ cdef bint _may_meet_late_delete(Keyspace keys) noexcept nogil:
         if not _is_row_stable(keys, &head.rows[i]):
             return True
     return head_kind(head) != 0
-
-
-cdef bint _has_open_replacement(Keyspace keys) noexcept nogil:
-    """Whether a late delete may defeat this origin's replacement, which a new basis would save at some replicas."""
-    cdef Dot dot = keys.head.replacement.dot
-    return dot.origin == keys.own_origin and not vector_covers(keys.key_horizon(), dot.origin, dot.timestamp)
 
 
 cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
@@ -151,21 +143,22 @@ cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
     cdef bint creates = effects & ADDS and (not head_kind(head) or head_expired(head, keys.clock.now_ms()))
     cdef uint8_t stamp = STAMP_SUPERSEDES if has_yielded(head, own) else 0
     # A winning delete could remove a plain write that has already defeated this one at some replicas.
-    cdef bint deletes_win = _has_unstable_delete(keys) or has_shared_sketch(keys)
+    cdef bint deletes_win = _has_unstable_delete(keys)
+    # The removal of a sketch has to defeat concurrent adds, so it never yields.
+    cdef bint sketch = has_shared_sketch(keys) and not creates, is_plain = sketch and effects & OVERWRITES
     cdef bint continues = not (stamp or creates or effects & OVERWRITES) and own != NULL and (
         own.basis & YIELD_MARK and not _is_row_stable(keys, own)
     )
-    if effects and (restores or keys.yields_in(keys.loaded_key())) and not deletes_win:
+    if effects and (restores or keys.yields_in(keys.loaded_key())) and not (deletes_win or is_plain):
         stamp |= STAMP_YIELDS | STAMP_ORDERED
-    elif continues:
-        stamp = STAMP_YIELDS
+    elif continues or (sketch and effects == ADDS and not keys.is_serial):
+        stamp |= STAMP_YIELDS
     if stamp & STAMP_YIELDS:
         # Another home's basis would shield this origin's earlier updates only where a late delete has yet to arrive.
         change.basis = min(_seen_basis(keys, STAMP_YIELDS if continues else stamp), change.dot.timestamp)
         # A concurrent fold of the old bits would beat the inherited rank.
-        if not _has_open_replacement(keys) and (
-            (creates and not restores and _may_meet_late_delete(keys))
-            or (effects & OVERWRITES and (head_is_fold(head) or head_find(head, KIND_BITS) != NULL))
+        if (creates and not restores and _may_meet_late_release(keys)) or (
+            effects & OVERWRITES and (head_is_fold(head) or head_find(head, KIND_BITS) != NULL)
         ):
             change.basis = change.dot.timestamp
     return _restamp_delta(keys, &change, stamp) if stamp else Status.OK
@@ -186,8 +179,6 @@ cdef int _restamp_delta(Keyspace keys, const Change* change, uint8_t flags) noex
 
 
 cdef inline bint _journals_losers(Keyspace keys) noexcept nogil:
-    if head_find(&keys.head, KIND_HYPERLOGLOG) != NULL or head_find(&keys.head, KIND_BLOOM) != NULL:
-        return True
     return keys.delete_wins(keys.loaded_key()) or keys.evictions_win(keys.loaded_key())
 
 
@@ -198,13 +189,21 @@ cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint jo
             status = note_defeated_register(keys, head, winner)
         head.has_register = head.tombstone = False
         head.dot, head.rank, head.yields, head.overwritten, head.value.size = Dot(0, 0), 0, False, 0, 0
+    if head.replacement.dot.origin == row.origin:
+        head.replacement.dot = Dot(0, 0)
     return status or prune_ttl_writes(head, Dot(row.origin, UINT64_MAX)) or _defeat_updates(keys, head, row)
+
+
+cdef void _demote_replacement(Head* head, const Row* row) noexcept nogil:
+    """Empty a yielding origin's replacement. It still displaces those up to its basis, as it has at some replicas."""
+    cdef uint64_t basis = row.basis & ~YIELD_MARK
+    if row.basis & YIELD_MARK and head.replacement.dot.origin == row.origin and basis < head.replacement.dot.timestamp:
+        head.replacement = Replacement(Dot(row.origin, basis), basis)
 
 
 cdef int _defeat_updates(Keyspace keys, Head* head, Row* row) noexcept nogil:
     """All but the register and the TTL. A TTL may have displaced another at only some replicas, so it never yields."""
-    if head.replacement.dot.origin == row.origin:
-        head.replacement.dot = Dot(0, 0)
+    _demote_replacement(head, row)
     reset_row(row)
     return Status.ERR_MEMORY if put_dot(&keys.defeated, Dot(row.origin, row.context)) else Status.OK
 
@@ -295,6 +294,11 @@ cdef int defeat_after(Keyspace keys, const Change* change) noexcept nogil:
     row = head_row(&keys.head, change.dot.origin)
     if row == NULL:
         return Status.ERR_MEMORY
+    # Under its new basis, no late replacement could defeat the origin any more.
+    if (not change.stamp & STAMP_YIELDS or change.basis == change.dot.timestamp) and dot_compare(
+        keys.head.replacement.dot, change.dot
+    ):
+        _demote_replacement(&keys.head, row)
     row.basis = change.basis | (YIELD_MARK if change.stamp & STAMP_YIELDS else 0)
     if is_defeated(&keys.head, change):
         reset_row(row)

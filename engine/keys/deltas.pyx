@@ -78,8 +78,9 @@ cdef int _begin_update(Keyspace keys, bint wins) noexcept nogil:
 cdef int delta_end(Keyspace keys) noexcept nogil:
     cdef Change change
     cdef int status = Status.OK
-    if (keys.yields or has_yielding_rows(&keys.head)) and (status := stamp_yielding(keys, False)):
-        return status
+    if keys.yields or has_yielding_rows(&keys.head) or has_shared_sketch(keys):
+        if status := stamp_yielding(keys, False):
+            return status
     cdef size_t size = keys.delta.size
     cdef size_t grouped = keys.log.group.size + keys.log.borrowed_bytes
     if keys.large.size:
@@ -318,19 +319,21 @@ cdef int remove_last_elements(Keyspace keys) noexcept nogil:
 
 cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
     # A SERIAL delete that was never accepted may arrive after the writes that have followed it.
-    cdef bint wins = not keys.is_serial and (has_shared_sketch(keys) or may_win and keys.delete_wins(keys.loaded_key()))
-    # Otherwise concurrent updates survive the delete, and must still expire.
+    cdef bint wins = may_win and not keys.is_serial and keys.delete_wins(keys.loaded_key())
+    return min(_begin_update(keys, wins) or put_delete(keys, wins) or delta_end(keys), 0) or 1
+
+
+cdef int put_delete(Keyspace keys, bint wins) noexcept nogil:
+    # Unless it wins, concurrent updates survive the delete, and must still expire.
     cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) and not wins else 0
-    cdef int status = delta_begin_delete(keys) if wins else delta_begin(keys)
-    status = status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
+    cdef int status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
     status = status or put_resets(keys, wins)
     if status == Status.OK and deadline:
         status = put_expiry(&keys.delta, deadline)
     # Nothing can survive the delete of a plain string and rely on a TTL that the head no longer shows.
     if status == Status.OK and not wins and (keys.head.has_lifetimes or takes_updates(keys)):
         status = record_delete(keys, deadline)
-    status = status or delta_end(keys)
-    return status if status < 0 else 1
+    return status
 
 
 cdef int _put_early_expiry(Keyspace keys) noexcept nogil:

@@ -64,7 +64,7 @@ cdef enum:
         | 1 << PART_LIFETIMES
     )
     # Of one that has only yielded. Its register loses by its rank, and its TTL merges as any other.
-    YIELDING_PARTS = 1 << PART_EDIT | 1 << PART_REPLACEMENT
+    YIELDING_PARTS = 1 << PART_EDIT
     LIFETIMES_MANIFEST_VERSION = 4
     RECENT_KINDS_MANIFEST_VERSION = 4
     PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
@@ -208,6 +208,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         keys.lsm.format_version = max(keys.lsm.format_version, <int>RECENT_KINDS_MANIFEST_VERSION)
     if change.stamp & STAMP_YIELDS or keys.head.yields or (change.flags and has_yielding_rows(&keys.head)):
         keys.lsm.format_version = max(keys.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
+    if keys.head.rank and keys.lsm.format_version < YIELDING_MANIFEST_VERSION:
+        keys.head.overwritten = 0   # release 0.6 cannot read a fold that keeps it
     if status >= 0 and keys.notes.losers.size:
         status = (<DataType>DATA_TYPES[keys.notes.losers_kind]).note_losers(keys, change)
     if status >= 0 and keys.head.collection_count:
@@ -471,7 +473,10 @@ cdef int _patch_register(Keyspace keys, Reader patches) noexcept nogil:
 
 
 cdef int _delta_replacement(Keyspace keys, const Change* change, const Part* part) noexcept nogil:
-    cdef Replacement loser = join_replacement(&keys.head, Replacement(change.dot, part.after))
+    cdef Replacement given = Replacement(change.dot, part.after)
+    if is_defeated(&keys.head, change):
+        given = Replacement(Dot(change.dot.origin, change.basis), change.basis)     # as if it had arrived first
+    cdef Replacement loser = join_replacement(&keys.head, given)
     # The writer has deleted the replacement that it had seen. A delete can only leave field TTLs.
     return discard_writes(
         keys, loser, 1 << KIND_FIELD_TTL if dot_compare(loser.dot, part.over) == 0 else ELEMENT_KINDS, RULE_REPLACE

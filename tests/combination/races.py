@@ -4,7 +4,7 @@ import json
 from functools import partial
 
 from tests.combination.cluster import FIRST_REGION
-from tests.combination.connection import Refused
+from tests.combination.connection import Connection, Refused
 from tests.combination.findings import until
 
 DATABASE = 14  # no lane has it
@@ -29,6 +29,10 @@ def race(run, rng, fault):
             raise Refused(f"{region}: {found}")
         return True
 
+    def merge(region, patch):
+        with Connection(cluster.first_up(region), DATABASE, "ONE") as connection:  # at other levels it is ordered
+            return connection.call("JSON.MERGE", "profile", "$", patch)
+
     here("PFADD", "visitors", *OLD)
     here("BF.MADD", "mailed", *OLD)
     until(lambda: there("EXISTS", "visitors", "mailed") == 2, "the sketches replicate")
@@ -36,12 +40,12 @@ def race(run, rng, fault):
     cluster.network.block({pair for a in near for b in far for pair in ((a.name, b.name), (b.name, a.name))})
     here("DEL", "visitors", "mailed")
     here("EW.BCOUNTER", "stock", "MIN", 0, "ADD", 100)
-    here("JSON.MERGE", "profile", "$", '{"a":1}')
+    until(partial(merge, FIRST_REGION, '{"a":1}'), "a patch is merged")
     here("SET", "login", "lost", "EX", 86400)
     there("PFADD", "visitors", *(f"new{number}" for number in range(200)))
     there("BF.ADD", "mailed", "new")
     there("DECRBY", "stock", 3)
-    there("JSON.MERGE", "profile", "$", '{"b":2}')
+    until(partial(merge, other, '{"b":2}'), "a patch is merged")
     there("SET", "login", "won")
     cluster.network.heal(reset=False)
     until(lambda: all(map(check, cluster.regions)), "the races merge")

@@ -7,6 +7,7 @@ from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.clock cimport Vector, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport Element, ElementDot, Kind, head_count, head_find
+from everwrite.keys.delete_wins cimport may_yield
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -150,8 +151,8 @@ cdef int op_filter_reserve(Keyspace keys, Slice key, const FilterParameters* par
 
 cdef inline bint _may_race_delete(Keyspace keys) noexcept nogil:
     """Whether an add may survive a concurrent delete: between embedded stores, or a region's nodes at the level ONE."""
-    if keys.is_shared(keys.loaded_key()):
-        return False    # see `has_shared_sketch`
+    if may_yield(keys):
+        return False
     if keys.region_count != 1:
         return True
     cdef size_t size = keys.applied.size

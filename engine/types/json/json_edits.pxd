@@ -27,9 +27,11 @@ cdef class JsonDocument(JsonView):
     cdef int put_removal(self, Slice name, bytes dots) except -1
     cdef int remove_below(self, JsonNode node, bytes dots) except -1
     cdef int put_value(self, int depth, bytes path, bytes step, uint64_t order, value) except -1
-    cdef int replace(self, JsonNode node, value) except -1
+    cdef int replace(self, JsonNode node, value, bint sets_root=*) except -1
 
 
+# Add to a change that sets the root the parts that remove the old document. A status.
+cdef int put_root_removals(Keyspace keys) noexcept nogil
 # Add the result of `json_runs_for` to the change. `prefix` is an item's name without its last step. A status.
 cdef int put_json_runs(Keyspace keys, bytes prefix, const Place* place, list runs) except? -1
 # Write a JSON text at a location (see `json_view.location_of`), and create the containers that lead there, also in

@@ -9,12 +9,13 @@ from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.positions cimport Place, place_at_end, place_between, place_name
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_JSON, KIND_NONE, MAX_KEY, Element, ElementDot, Row, element_clear, element_live, head_count,
-    rows_find,
+    head_deadline, rows_find,
 )
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
+from everwrite.keys.delete_wins cimport may_yield
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, put_tombstone,
-    remove_last_elements,
+    begins_anew, delta_begin, delta_begin_total, delta_end, put_delete, put_element, put_element_total, put_removals,
+    put_tombstone, remove_last_elements,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free
@@ -224,19 +225,19 @@ cdef class JsonDocument(JsonView):
                 index += 1
         return 0
 
-    cdef int replace(self, JsonNode node, value) except -1:
-        """Write a node, which need not exist."""
+    cdef int replace(self, JsonNode node, value, bint sets_root=False) except -1:
+        """Write a node, which need not exist. `sets_root`: it is the root, and a client overwrites it."""
         self.begin_edit(node.parent)
         if node.parent is not None and not self.expired:
             self.remove_below(node, None)
             self.load_removed(node)
             self.removed += element_live(&self.keys.element)
         else:
-            if not self.expired and head_count(&self.keys.head, KIND_JSON):
+            self.removed = 0 if self.expired else head_count(&self.keys.head, KIND_JSON)
+            if self.removed or sets_root:
                 # One clear removes the old elements, however many they are.
-                self.removed = head_count(&self.keys.head, KIND_JSON)
                 self.check(delta_begin(self.keys))
-                self.check(put_removals(self.keys, KIND_NONE))
+                self.check(put_root_removals(self.keys) if sets_root else put_removals(self.keys, KIND_NONE))
             element_clear(&self.keys.element)
         self.put_value(node.depth, b"" if node.parent is None else node.parent.path, node.step, node.order, value)
         return self.end_edit()
@@ -245,7 +246,7 @@ cdef class JsonDocument(JsonView):
 
     def set(self, JsonNode node, value):
         """Replace the value of a node; None stands for the root, and creates the key if necessary."""
-        self.replace(json_root_node() if node is None else node, value)
+        self.replace(json_root_node() if node is None else node, value, node is None or node.parent is None)
 
     def add(self, JsonNode node not None, key, value):
         """Add a member that an object does not have."""
@@ -352,6 +353,17 @@ def checked_number(result):
 cdef bytes _item_step(JsonDocument document, const Place* place, uint64_t index, uint64_t count):
     document.check(place_name(place, index, count, &document.keys.encoded))
     return b"[" + slice_bytes(buffer_slice(&document.keys.encoded))
+
+
+cdef int put_root_removals(Keyspace keys) noexcept nogil:
+    cdef bint replaces = not keys.expired and head_count(&keys.head, KIND_JSON) != 0
+    cdef Dot last = keys.head.dot
+    cdef bint follows_delete = keys.absent and not vector_covers(keys.key_horizon(), last.origin, last.timestamp)
+    # A tombstone defeats the ordered edits that this store has not seen. But it would undo the renewal of a TTL, and
+    # give a new document the TTL that a recent delete has missed.
+    if may_yield(keys) and not (keys.yields or follows_delete or head_deadline(&keys.head)):
+        return put_delete(keys, False)
+    return put_removals(keys, KIND_NONE if replaces else KIND_JSON)
 
 
 cdef int put_json_runs(Keyspace keys, bytes prefix, const Place* place, list runs) except? -1:

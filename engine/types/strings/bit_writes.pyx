@@ -10,7 +10,7 @@ from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.state cimport (
     BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, Sum, element_free, element_init,
-    head_count, head_deadline, head_expired, head_write_dot, rows_sum, show, wide_t,
+    head_count, head_deadline, head_expired, rows_sum, show, wide_t,
 )
 from everwrite.crdt.ttl.lifetimes cimport shows_missed_ttl
 from everwrite.keys.data_type cimport DataType
@@ -368,7 +368,7 @@ cdef uint64_t _fold_rank(Keyspace keys) noexcept nogil:
         rank = max(rank, horizon.dots[i].timestamp)
     if head_deadline(&keys.head):
         rank = min(rank, keys.head.ttls[0].dot.timestamp if keys.head.ttl_count else keys.head.expiry_dot.timestamp)
-    return max(rank, head_write_dot(&keys.head).timestamp)
+    return max(rank, keys.head.rank or keys.head.dot.timestamp)
 
 
 cdef int _fold_writes(Keyspace keys, bint stable_only, int64_t restated_ttl) noexcept nogil:

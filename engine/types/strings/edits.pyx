@@ -80,7 +80,8 @@ cdef int _write_whole(Keyspace keys, const Edit* edit, const Patch* patches, siz
         if patches[i].bytes.size:
             memcpy(value + patches[i].offset, patches[i].bytes.data, patches[i].bytes.size)
     cdef bint extends = count == 1 and 0 < edit.value.size <= patches[0].offset
-    if extends and head_count(&keys.head, KIND_BITS) and takes_bit_writes(keys):
+    # An ordered write takes a new basis, which would shield the bit writes that it left from a late SET.
+    if extends and head_count(&keys.head, KIND_BITS) and takes_bit_writes(keys) and not keys.yields:
         status = op_extend_bits(keys, slice_of(value, size))
     else:
         status = op_set(keys, edit.key, slice_of(value, size), 0, edit.deadline_ms, NULL, NULL)

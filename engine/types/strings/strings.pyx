@@ -9,10 +9,9 @@ from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_reg
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.types.strings.bit_writes cimport op_fold_bits
-from everwrite.keys.delete_wins cimport has_shared_sketch
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_delete, delta_begin_total, delta_end, kept_fraction, next_total,
-    put_floor_anew, put_large_register, put_removals, put_resets, sum_checked,
+    begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
+    put_large_register, put_removals, put_resets, sum_checked,
 )
 from everwrite.keys.fast_path cimport get_short, increment_quick, set_absent_quick, set_quick
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
@@ -94,7 +93,7 @@ cdef int _set_by_delta(
         return 0
     if flags & SetFlag.SET_KEEPTTL and kind:
         deadline_ms = head_deadline(&keys.head)
-    status = delta_begin_delete(keys) if kind and has_shared_sketch(keys) and not keys.is_serial else delta_begin(keys)
+    status = delta_begin(keys)
     if status == Status.OK:
         if value.size < LARGE_VALUE:
             status = put_register(&keys.delta, 0, keys.head.dot, value)

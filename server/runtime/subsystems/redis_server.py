@@ -81,7 +81,7 @@ class RedisServer:
         self._hash_fields: dict[str, str] = {}
         self.control.info_fields["server"].append(self._hash_fields.copy)
         self._follow_version(core)
-        core.replicator.version.watchers.append(partial(self._follow_version, core))
+        core.replicator.version.watchers += [partial(self._follow_version, core), partial(self._follow_regions, core)]
         self.pubsub = self._start_pubsub(core, peering)
         self.home_table = home_table_of(core)
 
@@ -104,9 +104,9 @@ class RedisServer:
         return pubsub
 
     def _follow_regions(self, core: Core) -> None:
-        several_regions = len(core.membership.regions()) > 1
-        stream_access.set_region(self.store, self.config.region if several_regions else None)
-        siblings.set_peers(self.store, other_regions=several_regions, region_count=len(core.membership.regions()))
+        count, finalized = len(core.membership.regions()), core.replicator.version.current.release >= Release(0, 7)
+        stream_access.set_region(self.store, self.config.region if count > 1 else None)
+        siblings.set_peers(self.store, other_regions=count > 1, region_count=count, finalized=finalized)
 
     def _follow_version(self, core: Core) -> None:
         version = core.replicator.version.current

@@ -127,6 +127,24 @@ def test_a_late_delete_of_an_earlier_value_spares_a_new_one(three, kind, ending,
 
 
 @sends
+@pytest.mark.parametrize("ending", ["delete", "ordered delete", "expiry"])
+def test_a_plain_set_beats_the_new_value_of_a_key_that_was_no_lock(three, ending, send):
+    home, west, _ = three
+    home.put(KEY, b"old", ttl=0.005 if ending == "expiry" else None)
+    if ending != "expiry":
+        with ordered(home, ending != "delete"):
+            home.delete(KEY)
+    settle(three)
+    west[KEY] = b"plain"
+    for _ in range(10):
+        tick(three)
+    with ordered(home):
+        home[KEY] = b"ordered"
+    settle(three, send)
+    assert values(three) == [b"plain"] * 3
+
+
+@sends
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("ending", [None, "delete"])
 def test_a_plain_set_outlasts_a_series_of_ordered_writes(three, exists, ending, send):
@@ -208,8 +226,8 @@ PLAIN = {"a": 2, "o": {"y": 2}}
         (DOCUMENT, "$.a", 3, PLAIN),
         (DOCUMENT, "$.o", {"x": 3}, PLAIN),
         # The plain write has no value at these paths.
-        (DOCUMENT, "$.b", 3, PLAIN | {"b": 3}),
-        (DOCUMENT, "$.run[1]", 3, PLAIN | {"run": [3]}),
+        (DOCUMENT, "$.b", 3, PLAIN),
+        (DOCUMENT, "$.run[1]", 3, PLAIN),
     ],
 )
 def test_the_values_of_a_concurrent_document_win(three, before, path, value, expected, order, send):
@@ -276,6 +294,19 @@ def test_the_latest_ttl_wins_although_its_value_has_lost(three, order):
     expected = b"plain", shown(home).expiry_ms
     exchange(*(three[at] for at in order))
     assert [visible(store) for store in three] == [expected] * 3
+
+
+def test_a_replacement_that_the_home_has_deleted_displaces_no_plain_one(three):
+    home, west, _ = three
+    home.set(SOURCE).add(b"new")
+    settle(three)
+    native.copy_key(west, SOURCE, KEY)
+    tick(three)
+    with ordered(home):
+        native.copy_key(home, SOURCE, KEY)
+    home.delete(KEY)
+    settle(three)
+    assert [set(store.set(KEY)) for store in three] == [{b"new"}] * 3
 
 
 def test_an_ordered_delete_spares_the_plain_writes_of_an_earlier_home(three):
@@ -393,6 +424,23 @@ def test_the_feed_does_not_revive_a_write_that_has_lost(three, collects):
     (collect_garbage if collects else exchange)(*three)
     mirror.apply(feed.poll(timeout=0), "")
     assert mirror.content() == {KEY: ("hash", {b"user": b"18"}, None)}
+    mirror.close()
+
+
+@pytest.mark.parametrize("polls", [False, True])
+def test_the_feed_shows_no_delete_when_a_document_is_overwritten(three, polls):
+    home, west, _ = three
+    feed, mirror, events = home.watch(KEY), Mirror(), []
+    for number in range(3):
+        west.json(KEY).set("$", {"a": number})
+        settle(three)
+        with ordered(home):
+            home.json(KEY).set("$.b", number)
+        settle(three)
+        events += feed.poll(timeout=0) if polls or number == 2 else []
+    mirror.apply(events, "")
+    assert {event.op for event in events} <= {"set", "update"}
+    assert mirror.content() == {KEY: ("json", {"a": 2, "b": 2}, None)}
     mirror.close()
 
 

@@ -18,6 +18,9 @@ _DELETE: Final = (key(1, "RW delete"),)
 _PATHS: Final = Merge(Outcome.ORDERED, "Writes to different paths survive; for one path the last writer wins.")
 # A write below the root depends on the document, as XX does.
 _SETS: Final = _PATHS.but(merges.BELOW_ROOT, _PATHS.at(Order.HOME))
+# An ordered edit inside a container would bring it back after a concurrent removal, so the two share one order.
+_REMOVES: Final = merges.REMOVES_SEEN.at(Order.HOME)
+_DELETES: Final = merges.REMOVES_SEEN.but(merges.BELOW_ROOT, _REMOVES)
 
 
 def _set_documents_events(command: Executed) -> list[Event]:
@@ -34,18 +37,18 @@ ROWS: tuple[Row, ...] = (
         event=_set_documents_events,
         differs="It is atomic, so its keys must be in one replica set."),
     Row("json.merge", 4, "write denyoom", "@json", "2.6.0", "Apply a merge patch (RFC 7396) at a path",
-        syntax="key path value", keys=(key(1, "RW update"),), run=run.merge, merge=_SETS),
+        syntax="key path value", keys=(key(1, "RW update"),), run=run.merge, merge=_PATHS.at(Order.HOME)),
     Row("json.get", -2, "readonly", "@json", "1.0.0", "Get the values at paths as JSON text",
         syntax="key [INDENT text] [NEWLINE text] [SPACE text] [path...]", keys=_READ, run=run.get,
         shortcut=Native("json_shortcuts"), differs="There is no FORMAT option."),
     Row("json.mget", -3, "readonly", "@json", "1.0.0", "Get the values at a path from several documents",
         syntax="key... path", keys=(key_range(1, -2, 1, "RO access"),), run=run.get_many, split="in_order"),
     Row("json.del", -2, "write", "@json", "1.0.0", "Delete the values at a path", syntax="key [path]", keys=_DELETE,
-        run=run.delete, merge=merges.REMOVES_SEEN),
+        run=run.delete, merge=_DELETES),
     Row("json.forget", -2, "write", "@json", "1.0.0", "The same as JSON.DEL", syntax="key [path]", keys=_DELETE,
-        run=run.delete, merge=merges.REMOVES_SEEN, event="json.del"),
+        run=run.delete, merge=_DELETES, event="json.del"),
     Row("json.clear", -2, "write", "@json", "2.0.0", "Empty containers and set numbers to 0", syntax="key [path]",
-        keys=_DELETE, run=run.clear, merge=merges.REMOVES_SEEN),
+        keys=_DELETE, run=run.clear, merge=_REMOVES),
     Row("json.type", -2, "readonly", "@json", "1.0.0", "Get the types of values", syntax="key [path]", keys=_READ,
         run=run.type_of),
     Row("json.resp", -2, "readonly", "@json", "1.0.0", "Get values as nested RESP arrays", syntax="key [path]",
@@ -68,7 +71,7 @@ ROWS: tuple[Row, ...] = (
     Row("json.arrpop", -2, "write", "@json", "1.0.0", "Remove and return an item of arrays",
         syntax="key [path [index]]", keys=(key(1, "RW access delete"),), run=run.pop, merge=merges.POPS),
     Row("json.arrtrim", 5, "write", "@json", "1.0.0", "Keep a range of the items of arrays",
-        syntax="key path start stop", keys=_DELETE, run=run.trim, merge=merges.REMOVES_RANGE),
+        syntax="key path start stop", keys=_DELETE, run=run.trim, merge=merges.REMOVES_RANGE.at(Order.HOME)),
     Row("json.arrindex", -4, "readonly", "@json", "1.0.0", "Find a value in arrays",
         syntax="key path value [start [stop]]", keys=_READ, run=run.index_of),
     Row("json.arrlen", -2, "readonly", "@json", "1.0.0", "Get the lengths of arrays", syntax="key [path]", keys=_READ,

@@ -81,14 +81,33 @@ def test_adds_after_a_collected_delete_stay(three, add):
     assert [region(ADDS[add], "k") for region in three] == [4] * 3
 
 
+@pytest.mark.parametrize("add", ADDS)
+@pytest.mark.parametrize(
+    "history",
+    [
+        ["1: {add} k a / set k 1", "0: {add} k b", "2: multi / del k / {add} k c / exec"],
+        ["2: {add} k a / set k 1", "0: {add} k b / del k", "1: set k 2", "2: del k"],
+        ["1: multi / del k / {add} k a / exec", "2: multi / del k / {add} k b / exec / {add} k c / del k"],
+    ],
+)
+def test_sketches_and_strings_converge(three, add, history):
+    for step in history:
+        three[int(step[0])].after(*three).run(step[3:].format(add=add))
+    converge(three)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("add", ADDS)
 @pytest.mark.parametrize("seed", seeds(300, 5))
 def test_regions_converge_by_their_logs(three, add, seed):
     chance = Random(seed)
     scripts = [f"{add} k x#"] * 4 + ["del k", "expire k 1000#", "persist k", f"{add} t x# / rename t k"]
+    if seed % 2:
+        scripts += ["set k #", "sadd k #", "incr k", f"multi / del k / {add} k x# / {add} k y# / exec"]
     for step in range(40):
-        chance.choice(three).run(chance.choice(scripts).replace("#", str(step)))
+        region = chance.choice(three)
+        for command in chance.choice(scripts).replace("#", str(step)).split(" / "):
+            region(*command.split())  # the key may have another type
         if chance.random() < 0.4:
             stream_changes(*(region.store for region in chance.sample(three, 2)))
     converge(three)

@@ -83,7 +83,7 @@ CASES = {
         json.forget k $.n|$.s / json.clear k $.l|$.o / json.numincrby k $.n 1|2 / json.nummultby k $.n 3|5
         json.toggle k $.b / json.strappend k $.s '"a"|"b"' / json.arrappend k $.l 4|5 / json.arrinsert k $.l 1 4|5
         json.arrpop k $.l / json.arrtrim k $.l 1 -1 / json.set k $ 3|4 / json.set k $ 3|4 XX
-        json.mset k $ 3|4 / json.merge k $ '{"n":3}|{"n":4}'
+        json.mset k $ 3|4 / json.merge k $ '{"n":3}|{"n":4}' / json.del k $ / json.forget k $
     """,
     "xadd k 1 f x / xadd k 2 f y / xadd k 3 f z / xgroup create k g 0 / xreadgroup group g c count 2 streams k >": """
         xadd k * f a|b / xtrim k maxlen 1|2 / xdel k 1|2 / xdelex k ids 1 1|2 / xackdel k g ids 1 1|2 / xsetid k 8|9

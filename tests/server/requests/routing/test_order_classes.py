@@ -16,11 +16,13 @@ GETSET k v; APPEND k v; HSETNX k f v; HSETEX k FXX FIELDS 1 f v; HGETDEL k FIELD
 LREM k 0 v; ZADD k NX 1 m; ZADD k CH XX 1 m; GEOADD k NX 1 1 m; LPOP k; BRPOP k 0; LMOVE a b LEFT LEFT; SPOP k
 ZPOPMIN k; RPUSHX k v; LSET k 0 v; RENAME a b; COPY a b; RESTORE k 0 x; XADD k * f v; XGROUP CREATE k g $
 XREADGROUP GROUP g c STREAMS k >; XAUTOCLAIM k g c 0 0; JSON.SET k $ 1 NX; JSON.SET k $.a 1; JSON.MSET a $ 1 b .x 1
+JSON.DEL k $.a; JSON.FORGET k .a; JSON.CLEAR k; JSON.MERGE k $ {}; JSON.ARRTRIM k $ 0 1
 MSETEX 2 a 1 b '' NX; MSETEX 2 a 1 fields 2 NX
 FCALL f 0; EVAL 'return redis.call("set", "k", 1)' 0; EVAL 'return redis.call(ARGV[1])' 0 get
 EVAL 'local c = redis.call return c("del", "k")' 0; EVALSHA 0123456789012345678901234567890123456789 0
 SUNIONSTORE k j k; ZUNIONSTORE k 1 k WEIGHTS 0.5; ZRANGESTORE k k 0 9; BITOP OR k k j; SORT k STORE k"""
-LOCAL = """GET k; SET k NX; SET nx xx EX 5; SET k v KEEPTTL; MSET k nx; DEL k; INCR k; HSET k f v; SADD k m; RPUSH k v
+LOCAL = """JSON.DEL k; JSON.DEL k $; JSON.NUMINCRBY k $.a 1; JSON.ARRAPPEND k $.a 1
+GET k; SET k NX; SET nx xx EX 5; SET k v KEEPTTL; MSET k nx; DEL k; INCR k; HSET k f v; SADD k m; RPUSH k v
 HSETEX k EX 5 FIELDS 1 nx xx; ZADD k 1 nx; ZADD k GT 1 xx; LTRIM k 0 1; EXPIRE k 1; XACK k g 1-1; COPY a b REPLACE
 RESTORE k 0 x REPLACE; JSON.SET k $ 1; ZREMRANGEBYRANK k 0 1; PFADD k a; EVAL 'return redis.call("get", "k")' 0
 EVAL 'return redis.call("JSON.GET", "k")' 0
