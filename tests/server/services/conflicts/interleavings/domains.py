@@ -46,6 +46,9 @@ DOMAINS = {
         ("set k 9", f"set k 9 / {OLD_TTL}"), f"{LATE} / {LATE} nx / {LATER} gt / persist k / incr k / del k", STRING
     ),
     "bits": Domain(("", "set k A"), "setbit k @ 1 / setbit k 1 0 / setrange k 1 @ / set k @ / del k", STRING),
+    "conditions": Domain(
+        ("", "set k A", "setbit k 1 1"), "set k @ xx / set k 1@ nx / setbit k @ 1 / set k 2@ / del k", STRING, ("lww",)
+    ),
     "sets": Domain(("", "sadd k x y"), "sadd k x / sadd k y / srem k x / srem k y / smembers k / del k", SET),
     "set moves": Domain(
         ("sadd k x y",), "sadd k x / smove k j x / smove j k x / srem j x / del k", "smembers k / smembers j"
@@ -75,7 +78,10 @@ DOMAINS = {
         ZSET,
     ),
     "stream ids": Domain(
-        ("", "xadd k 1 f x"), "xadd k 2 f @ / xadd k 3@ f @ / xdel k 2 / xtrim k maxlen 1 / del k", "xrange k - +"
+        ("", "xadd k 1 f x"),
+        "xadd k 2 f @ / xadd k 3@ f @ / xdel k 2 / xtrim k maxlen 1 / del k",
+        # The adds show the last ID, which outlives its entry.
+        "xrange k - + / xadd k 2 f z / xadd k 31 f z / xadd k 32 f z",
     ),
     "stream caps": Domain(
         ("", "xadd k 1 f x"), "xadd k * f @ / xadd k maxlen 2 * f @ / xtrim k maxlen 1 / del k", "xrange k - +"
@@ -93,6 +99,19 @@ DOMAINS = {
         "json.set k $.n @0 / json.numincrby k $.n @ / json.del k $.n / json.arrappend k $.l @ / json.arrpop k $.l 0"
         ' / json.set k $ {"n":@,"l":[]}',
         "json.get k $.n $.l",
+    ),
+    "paths": Domain(
+        ("", 'json.set k $ {"o":{"x":9}}'),
+        'json.set k $.o.x @ / json.set k $.b @ / json.del k $.o / json.merge k $ {"o":{"y":@}} / json.set k $ {"o":{}}'
+        " / del k",
+        "json.get k $.o.x $.o.y $.b / json.type k $.o",
+        ("lww",),
+    ),
+    "expiring documents": Domain(
+        ("", "json.set k $ 9", f"json.set k $ 9 / {OLD_TTL}"),
+        f"json.set k $ @ / {LATE} / persist k",
+        f"json.get k / {TTL}",
+        ("lww",),
     ),
     "sketches": Domain(("", "pfadd k x"), "pfadd k x / pfadd k @ / del k", "dump k"),
     "types": Domain(("",), "set k @ / incr k / sadd k @ / rpush k @ / del k", "type k / dump k"),

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from everwrite.server.requests.routing.order_classes import OrderClasses
 from tests.reference.resp_twin import split_reply
 from tests.server.requests.eviction.conftest import limit
 from tests.server.services.conflicts.interleavings.domains import Domain
@@ -74,10 +75,11 @@ class Search:
         self.oracle = Oracle(single, domain)
         self._both, self._domain, self._policy = both, domain, policy
         self._names, self._now_ms = case_names(), NOW_MS
-        self._starts = cache(self.oracle.start)
+        self._starts, self._has_home = cache(self.oracle.start), False
 
     def order_in_first_region(self) -> None:
-        """Make that region the home of ordered commands. The other one must then send only plain writes."""
+        """Make that region the home of ordered commands, as by default. All their replies must then fit the order."""
+        self._has_home = True
         self._both[0].host.frontend.set_homes({}, {b"": 1})
 
     def cases(self) -> Iterator[Case]:
@@ -114,13 +116,18 @@ class Search:
         batches = defaultdict(list)
         for case in cases:
             evictions = self._domain.eviction and tuple(_evicts(unit) for unit in case.schedule())
-            batch = batches[case.timing, case.expires_at, case.as_scripts, case.by_states, evictions]
+            forwarded = tuple(self._is_ordered(unit, case) for unit in case.sides[1])
+            forwarded += (False,) * (LENGTH_MAX - len(forwarded))
+            batch = batches[case.timing, case.expires_at, case.as_scripts, case.by_states, evictions, forwarded]
             batch.append(case)
             if len(batch) == BATCH:
                 yield from self._run(batch)
                 batch.clear()
         for batch in batches.values():
             yield from self._run(batch) if batch else ()
+
+    def _is_ordered(self, unit: Unit, case: Case) -> bool:
+        return self._has_home and (is_ordered(unit) or (unit.atomic and case.as_scripts))
 
     def _run(self, cases: list[Case]) -> Iterator[Outcome]:
         names, schedules, first = [next(self._names) for _ in cases], [case.schedule() for case in cases], cases[0]
@@ -134,9 +141,12 @@ class Search:
             self._advance(2 * SOON_MS if slot == first.expires_at else 1)
             if slot < len(first.timing):
                 units = [(number, unit) for number, each in enumerate(schedules) if (unit := each[slot])]
-                received = self._send(side, names, units, as_scripts=first.as_scripts)
+                send = self._forward if side and units and self._is_ordered(units[0][1], first) else self._send
+                received = send(side, names, units, as_scripts=first.as_scripts)
                 for (number, unit), replies in zip(units, received, strict=True):
-                    histories[number][side].append((unit, _decisive_replies(unit, replies)))
+                    every_reply = unit._replace(decisive=tuple(range(len(unit.commands))))
+                    judged = every_reply if self._has_home and is_ordered(unit) else unit
+                    histories[number][side].append((judged, _decisive_replies(judged, replies)))
         if first.by_states:
             self._swap_states([name + key for name in names for key in (b":k", b":j")])
         self._merge()
@@ -160,6 +170,16 @@ class Search:
         eventually(lambda: all(reply.startswith(gone) for reply in run_cases(region, evictable)))
         limit(region, "1gb", policy)
         return [b""] * len(units)
+
+    def _forward(
+        self, side: int, names: list[bytes], units: list[tuple[int, Unit]], *, as_scripts: bool
+    ) -> list[bytes]:
+        """Run ordered commands at the home, between their two waits."""
+        home, client = self._both[0].store, self._both[side].store
+        stream_changes(client, home)
+        replies = self._send(0, names, units, as_scripts=as_scripts)
+        stream_changes(home, client)
+        return replies
 
     def _advance(self, milliseconds: int) -> None:
         self._now_ms += milliseconds
@@ -196,6 +216,13 @@ def searching(directory: Path, domain: Domain, policy: str) -> Iterator[Search]:
             if domain.eviction:
                 limit(region, "1gb", domain.eviction)
         yield Search(both, single, domain, policy)
+
+
+@cache
+def is_ordered(unit: Unit) -> bool:
+    """Whether the server runs a command or transaction at its home."""
+    transaction = [b"EW.EXEC", b"2", encoded(unit.commands), b"", b"k"]
+    return OrderClasses(None).orders(transaction if unit.atomic else unit.commands[0].encode().split())
 
 
 def _has_reads(sequence: tuple[str, ...]) -> bool:

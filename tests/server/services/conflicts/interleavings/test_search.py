@@ -18,8 +18,9 @@ from tests.server.services.conflicts.interleavings.domains import (
     Domain,
 )
 from tests.server.services.conflicts.interleavings.patterns import units
+from tests.server.services.conflicts.interleavings.races import RACES, has_known_race
 from tests.server.services.conflicts.interleavings.search import ALTERNATING, SUCCESSIVE, Case, searching
-from tests.support.sampling import sized
+from tests.support.sampling import FIRST_SEED, sized
 
 # What applications send: the reads, the setup, and each region's commands. Those in brackets are a transaction.
 COMMON = [
@@ -58,7 +59,17 @@ COMMON = [
     (SET, "sadd j x", f"sunionstore k j / {LATE}"),
     (LIST, "rpush k x", "rpush k @", "rpush k @ / rename k j"),
 ]
-
+# Nearly every case of these domains has a known race.
+RACING = (
+    "ttls",
+    "field ttls",
+    "bits",
+    "types",
+    "set stores",
+    "score stores",
+    "expiring counters",
+    "expiring documents",
+)
 
 each_domain = pytest.mark.parametrize(
     ("name", "policy"),
@@ -83,6 +94,32 @@ def test_scripts_and_whole_states_merge_alike(tmp_path, name, policy):
         states = search.judge(case._replace(by_states=True) for case in right)
         differing += [outcome for outcome in states if not outcome.fits]
     assert [f"{each.case} gives {each.final!r}" for each in differing] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in DOMAINS if name not in RACING and not DOMAINS[name].eviction])
+def test_by_default_data_and_ordered_replies_fit_an_order(tmp_path, name):
+    with searching(tmp_path, DOMAINS[name], "lww") as search:
+        search.order_in_first_region()
+        drawn = search.sample(Random(f"order of {name} {FIRST_SEED}"), sized(1000, 40_000))
+        cases = [case for case in drawn if not has_known_race(case)][: sized(40, 2000)]
+        # The other region's commands are the later ones, or the earlier ones.
+        cases += [case._replace(timing=tuple((1 - side, at) for side, at in case.timing)) for case in cases]
+        misfits = [each for each in search.judge(cases) if not each.fits]
+    assert cases
+    assert [f"{each.case} gives {each.final!r}" for each in misfits] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("race", RACES)
+def test_each_known_race_fits_no_order(tmp_path, race):
+    name, setup, east, west = RACES[race].example
+    case = Case(setup, (units(east, 1), units(west, 2)), tuple((1 - side, at) for side, at in SUCCESSIVE))
+    with searching(tmp_path, DOMAINS[name], "lww") as search:
+        search.order_in_first_region()
+        outcomes = search.judge([case, case._replace(timing=SUCCESSIVE)])
+        assert has_known_race(case)
+        assert not all(each.fits for each in outcomes)
 
 
 def merges_alike(transactions, scripts):
@@ -131,6 +168,8 @@ def test_common_sequences_fit_an_order(tmp_path, reads):
         (STRING, f"set k 9 / {SOON}", f"{LATE} / incrby k @", f"{LATE} / incrby k @", 3),
         (HASH, "hset k g 9", "hsetnx k f @", "hset k f @", -1),
         ("json.get k $.b", 'json.set k $ {"a":1}', "json.set k $ {} nx / json.set k $.b @", "json.del k $.a", -1),
+        ("json.get k", 'json.set k $ {"a":1}', "json.set k $.b @", 'json.set k $ {"a":@}', -1),
+        (STRING, "set k A", "set k @ xx", "setbit k 20 1", -1),
         ("dump k", "", "del k / pfadd k @", "pfadd k @", -1),
         ("pfcount k", "", "pfadd k x / del k / pfadd k @", "del k / pfadd k x / pfadd k @", -1),
     ],
@@ -145,8 +184,16 @@ def test_a_script_at_the_home_and_plain_writes_fit_an_order(
     assert outcome.fits, outcome.final
 
 
+def test_a_fold_of_bit_writes_remembers_the_delete_before_it(tmp_path):
+    sides = units("[set k 5 xx / incr k]", 1), units("del k / incr k / setbit k 5 1 / incr k", 2)
+    with searching(tmp_path, Domain((), "", STRING), "lww") as search:
+        search.order_in_first_region()
+        (outcome,) = search.judge([Case("", sides, ((0, 0), (1, 0), (1, 1), (1, 2), (1, 3)))])
+    assert outcome.fits, outcome.final
+
+
 def test_a_lost_replacement_displaces_none_after_the_home_has_created_the_key_again(tmp_path):
-    home = units("[scard k / del k / sadd k a] / spop k / [sadd k c / scard k]", 1)
+    home = units("[scard k / del k / sadd k a]", 1) + units("spop k", 1) + units("[sadd k c / scard k]", 1)
     case = Case("sadd k x", (home, units("[del k / sadd k b]", 2)), ((1, 0), (0, 0), (0, 1), (0, 2)))
     with searching(tmp_path, Domain((), "", SET), "lww") as search:
         search.order_in_first_region()
