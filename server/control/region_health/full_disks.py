@@ -50,6 +50,7 @@ class FullDisks:
         self._node = membership.identity.node
         self._prefix = f"disk/{membership.identity.region}/".encode()
         self._full: set[str] = set()
+        self.refuses_writes = False  # some of this node's partitions have no quorum with room
 
     async def run(self) -> None:
         """Follow the disks, until cancelled."""
@@ -80,6 +81,10 @@ class FullDisks:
         others = full - {self._node}
         store.disk.replicas_full = bool(
             ring is not None and others and needs_full_replica(ring, self._node, others, self._membership.heard())
+        )
+        full_now = others | {self._node} if store.disk.is_full else others
+        self.refuses_writes = bool(
+            ring is not None and full_now and needs_full_replica(ring, self._node, full_now, self._membership.heard())
         )
         if self._node in names and (is_full := store.disk.is_full) != (self._node in full):
             store.system_set(self._prefix + self._node.encode(), _FULL if is_full else b"")

@@ -90,12 +90,15 @@ class Failover:
             config, membership, coordination, health, addresses, regions.homes.drained, redis.access.later,
             redis.frontend.level_of_client,
         )  # fmt: skip
-        self.health_checks = HealthChecks(
-            health,
-            regions.homes.drained,
+        self.full_disks = disks = FullDisks(store, membership, transport.local_write, transport.review_leases)
+
+        def check_failures() -> list[str]:
             # Behind a load balancer, the restart of one node must not send clients to another region.
-            lambda: [] if node.state == "draining" and coordination.living_neighbours() else node.ready_reasons(),
-        )
+            if node.state == "draining" and coordination.living_neighbours():
+                return []
+            return node.ready_reasons() or ["the region refuses writes: its disks are full"] * disks.refuses_writes
+
+        self.health_checks = HealthChecks(health, regions.homes.drained, check_failures)
         self.maintenance = Maintenance(
             self.locator, redis.frontend, lambda: coordination.leadership.shown, handoff=config.client_handoff
         )
@@ -139,7 +142,6 @@ class Failover:
             self.readiness.add(evidence.stall_reasons)
         replicator.fitness.checks.append(self._faults)
         core.healer.watchers.append(transport.review_leases)
-        self.full_disks = FullDisks(store, membership, transport.local_write, transport.review_leases)
         self.failing = Failing(
             store,
             config.data,

@@ -22,7 +22,7 @@ from everwrite.server.tools.transfer.connection import Endpoint
 from everwrite.server.tools.transfer.registration import Registration
 from everwrite.server.tools.transfer.report import Report
 from everwrite.util.resources import private_memory
-from tests.cluster.problems.site import clears
+from tests.cluster.problems.site import SECONDS, clears
 from tests.support import eventually
 from tests.support.serving import request
 from tests.support.stores import open_store, send_changes
@@ -36,6 +36,12 @@ def repeat(site, count, *command):
     with site[NODE].connect() as peer:
         peer.send(request(*command) * count)
         return [peer.reply() for _ in range(count)]
+
+
+def health_check(site):
+    with site[NODE].connect() as peer:
+        peer.ask("CLIENT", "SETNAME", "ew.failover")
+        return peer.ask("PING")
 
 
 def exported(site, name):
@@ -144,8 +150,11 @@ def test_a_disk_that_fills(site):
         try:
             for name, leave in (("disk-space", 24 << 20), ("disk-full", 0)):
                 other = fill(root, leave)
+                if name == "disk-full":
+                    eventually(lambda: b"its disks are full" in health_check(site), seconds=SECONDS)
                 site.solve(name, by_hand={f"delete keys or other files on {NODE}": other.unlink})
             eventually(lambda: site.ask(NODE, "SET", "k", "v") == b"+OK\r\n")
+            eventually(lambda: health_check(site) == b"+PONG\r\n")
         finally:
             site.stop(NODE)
 

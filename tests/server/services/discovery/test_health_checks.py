@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from everwrite.server.control.region_health.health import FIRST_SECONDS, Finding, Health, HealthReport, State
+from everwrite.server.services.discovery import health_checks
 from everwrite.server.services.discovery.health_checks import HealthChecks, region_refusal
 from tests.server.commands.auth.conftest import running
 from tests.support import eventually
@@ -85,7 +86,7 @@ async def test_a_paused_node_refuses_the_client_whose_check_was_its_last_act(moc
     health = Health("a", "1", trio.current_time())
     health.look(trio.current_time(), ["a", "b"])
     checks = HealthChecks(health, dict, list)
-    client = SimpleNamespace(checks_health=True, address="10.0.0.9:50000", name="ew.failover")
+    client = SimpleNamespace(checks_health=True, address="10.0.0.9:50000", name="ew.failover", lib_name="")
     mock_clock.jump(FIRST_SECONDS)
     assert checks.ping(client, [b"PING"]) == "PONG"
     mock_clock.jump(60)
@@ -132,6 +133,40 @@ def test_other_commands_and_forms_of_ping_are_served(unready):
         assert [peer.reply() for _ in expected] == expected
         assert peer.ask("EVAL", "return redis.call('PING')", 0) == PONG
         assert unready.call(unready.node.redis.frontend.reply_counts.errors) == errors
+
+
+def library(server, name, version):
+    peer = server.connect()
+    for words in ("SETNAME", "ew.failover"), ("SETINFO", "LIB-NAME", name), ("SETINFO", "LIB-VER", version):
+        peer.ask("CLIENT", *words)
+    return peer
+
+
+def test_jedis_is_told_on_its_checking_connection_and_not_before_a_pipeline(unready):
+    with library(unready, "jedis", "8.0.2") as checking, library(unready, "jedis", "8.0.2") as pooled:
+        assert [checking.ask("PING") for _ in range(3)] == [PONG, FAILED, FAILED]
+        assert pooled.ask("PING") == PONG
+        pooled.ask("GET", "key")
+        assert [pooled.ask("PING") for _ in range(3)] == [PONG] * 3
+    with library(unready, "jedis", "8.0.2") as idle:
+        for _ in range(10):
+            idle.ask("GET", "key")
+        assert [idle.ask("PING") for _ in range(3)] == [PONG] * 3
+
+
+@pytest.mark.parametrize(
+    ("name", "version", "reply"),
+    [("redis-py", "8.2.1", PONG), ("redis-py", "7.1.0", FAILED), ("node-redis", "6.4.0", FAILED)],
+)
+def test_a_data_connection_is_told_only_if_its_library_has_no_other(unready, monkeypatch, name, version, reply):
+    monkeypatch.setattr(health_checks, "NEW_SECONDS", 3600)
+    with library(unready, name, version) as checking:
+        assert [checking.ask("PING") for _ in range(2)] == [FAILED] * 2
+    monkeypatch.setattr(health_checks, "NEW_SECONDS", 0)
+    with library(unready, name, version) as idle:
+        for _ in range(2):
+            idle.ask("GET", "key")
+            assert idle.ask("PING") == reply
 
 
 def test_a_resp3_subscriber_is_told_too(unready):
