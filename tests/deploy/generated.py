@@ -56,9 +56,18 @@ def chart(directory):
 
 
 def rendered(directory, *options):
-    """The objects by kind and name."""
-    objects = filter(None, yaml.safe_load_all(helm("template", "shop", *chart(directory), *options)))
+    """The objects by kind and name, with the Secrets that are applied beside the chart."""
+    objects = [*filter(None, yaml.safe_load_all(helm("template", "shop", *chart(directory), *options)))]
+    for path in (directory / "kubernetes/secrets").iterdir():
+        objects += yaml.safe_load(path.read_text())["items"]
     return {(each["kind"], each["metadata"]["name"]): each for each in objects}
+
+
+def mounted(objects, owner):
+    """The volume of a workload that has Secrets, and its files in base64."""
+    [volume] = (each for each in objects[owner]["spec"]["template"]["spec"]["volumes"] if "projected" in each)
+    secrets = [objects["Secret", each["secret"]["name"]] for each in volume["projected"]["sources"]]
+    return volume, {name: data for secret in secrets for name, data in secret["data"].items()}
 
 
 def service_of(path):

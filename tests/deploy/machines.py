@@ -118,7 +118,8 @@ class Site:
         python, systemctl = shlex.quote(sys.executable), shlex.quote(str(Path(__file__).with_name("systemctl.py")))
         for name, script in {
             "ssh": f"disk={machines}/${{1%{DOMAIN}}}\n"
-            f'exec nsenter -t "$(cat "$disk/holder")" -n -m env -i PATH={path} MACHINE="$disk" sh -c "$2"',
+            f'exec nsenter -t "$(cat "$disk/holder")" -n -m env -i PATH={path} MACHINE="$disk" '
+            'XDG_CONFIG_HOME="$disk" sh -c "$2"',
             "systemctl": f'exec {python} -I {systemctl} "$@"',
             "python3": f'exec {python} "$@"',
         }.items():
@@ -130,7 +131,8 @@ class Site:
         stack.callback(server.server.server_close)
         stack.callback(server.stop)
         self.workstation = self.add("workstation")
-        self.shell = Shell(folder, self.workstation.enter, {"PATH": f"{tools}:{EVERWRITE.parent}:{SYSTEM_PATH}"})
+        variables = {"PATH": f"{tools}:{EVERWRITE.parent}:{SYSTEM_PATH}", "XDG_CONFIG_HOME": str(folder / "config")}
+        self.shell = Shell(folder, self.workstation.enter, variables)
         stack.callback(self.shell.close)
 
     def resolve(self, request, _handler):

@@ -9,7 +9,7 @@ import pytest
 
 from everwrite.server.services.web.metrics import FAMILIES
 from tests.cluster.processes import program
-from tests.deploy.generated import ON_KUBERNETES, PODS, init, rendered
+from tests.deploy.generated import ON_KUBERNETES, PODS, init, mounted, rendered
 from tests.deploy.machines import DOMAIN, EVERWRITE, blocks
 from tests.support import ROOT, eventually
 
@@ -57,11 +57,11 @@ def test_nodes_and_backups_run_as_the_pods_would(site):
         mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
         check(*pod.enter, "mkdir", "-p", *mounts.values())
         check(*pod.enter, "sh", "-c", "echo search shop.svc.cluster.local >> /etc/resolv.conf")
-        [volume] = (each for each in spec["volumes"] if "secret" in each)
+        volume, files = mounted(objects, owner)
         (secret := pod.disk / "secret").mkdir()
-        for file, data in objects["Secret", volume["secret"]["secretName"]]["data"].items():
+        for file, data in files.items():
             (secret / file).write_bytes(base64.b64decode(data))
-            (secret / file).chmod(volume["secret"]["defaultMode"])
+            (secret / file).chmod(volume["projected"]["defaultMode"])
         check(*pod.enter, "mount", "--bind", "--read-only", secret, mounts[volume["name"]])
         pod.launch(EVERWRITE, *(word.replace("$(POD_NAME)", name).replace("$$", "$") for word in container["args"]))
         return pod, container

@@ -9,7 +9,7 @@ import pytest
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.version import software_version
 from tests.cluster.processes import program
-from tests.deploy.generated import ON_KUBERNETES, PODS, chart, command_of, helm, init, rendered
+from tests.deploy.generated import ON_KUBERNETES, PODS, chart, command_of, helm, init, mounted, rendered
 
 ON_HOSTS = """\
 cluster = "shop"
@@ -74,12 +74,16 @@ def test_a_mistake_is_named_and_nothing_is_written(tmp_path, old, new, error):
     assert not (tmp_path / "shop").exists()
 
 
-def test_a_region_s_values_are_private_and_have_only_its_own_keys(tmp_path):
+def test_a_region_s_keys_are_in_its_secret_and_not_in_its_values(tmp_path):
     folder = init(tmp_path, ON_KUBERNETES) / "kubernetes"
-    assert (folder / "eu-west.yaml").stat().st_mode & 0o777 == 0o600
+    assert (folder / "secrets/eu-west.yaml").stat().st_mode & 0o777 == 0o600
     assert (folder / "rollout.sh").stat().st_mode & 0o111
     [region] = json.loads((folder / "eu-west.yaml").read_text())["regions"].values()
-    assert {name for name in region["files"] if name.endswith(".key")} == {"eu-west-0.key", "tokens.key"}
+    assert {*region["files"]} == {"ca.pem", "eu-west-0.toml"}
+    [secret] = json.loads((folder / "secrets/eu-west.yaml").read_text())["items"]
+    assert {*secret["data"]} == {"eu-west-0.key", "eu-west-0.pem", "password", "tokens.key"}
+    [region] = json.loads((folder / "us-east.yaml").read_text())["regions"].values()
+    assert {*region["backup"]["files"]} == {"ca.pem"}
     assert f"\nversion: {software_version()}\n" in (folder / "chart/Chart.yaml").read_text()
 
 
@@ -98,9 +102,10 @@ def test_the_chart_passes_lint_and_renders_every_region(tmp_path):
     assert (nodes["replicas"], pod["nodeSelector"]) == (3, {"pool": "db"})
     assert pod["containers"][0]["resources"]["requests"] == {"cpu": "0.5", "memory": "1536Mi"}
     assert nodes["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
-    files = objects["Secret", "everwrite-us-east"]["data"]
+    files = mounted(objects, ("StatefulSet", "us-east"))[1]
     assert base64.b64decode(files["us-east-2.toml"]) == (shop / "nodes/us-east-2/us-east-2.toml").read_bytes()
     assert "backup.key" not in files
+    assert {*mounted(objects, ("Deployment", "everwrite-backup-us-east"))[1]} == {"ca.pem", "password", "backup.key"}
     assert [name for kind, name in objects if kind == "Deployment"] == ["everwrite-backup-us-east"]
 
     init(tmp_path, ON_KUBERNETES.replace("partitions = 16", "partitions = 16\nidle_timeout_seconds = 9"))
@@ -108,6 +113,17 @@ def test_the_chart_passes_lint_and_renders_every_region(tmp_path):
     assert changed["checksum/files"] != nodes["template"]["metadata"]["annotations"]["checksum/files"]
     with pytest.raises(AssertionError, match="certificates are for the namespace shop"):
         rendered(shop, "--namespace=other")
+
+
+@pytest.mark.slow
+def test_the_chart_takes_existing_secrets(tmp_path):
+    tls = 'partitions = 16\ntls.cert = "tls.crt"\ntls.key = "tls.key"'
+    shop = init(tmp_path, ON_KUBERNETES.replace("partitions = 16", tls))
+    objects = rendered(shop, "--set=extraSecrets[0].name=shop-tls,regions.eu-west.secret=from-vault")
+    volume = objects["StatefulSet", "eu-west"]["spec"]["template"]["spec"]["volumes"][1]
+    names = [each["secret"]["name"] for each in volume["projected"]["sources"]]
+    assert names == ["everwrite-eu-west", "from-vault", "shop-tls"]
+    assert 'cert = "tls.crt"' in (shop / "nodes/eu-west-0/eu-west-0.toml").read_text()
 
 
 @pytest.mark.slow
@@ -119,7 +135,7 @@ def test_the_chart_runs_a_witness_as_a_small_pod_without_clients(tmp_path):
     [container] = objects["StatefulSet", "tie"]["spec"]["template"]["spec"]["containers"]
     assert container["resources"]["requests"] == {"cpu": "0.05", "memory": "256Mi"}
     assert container["readinessProbe"]["httpGet"]["path"] == "/livez"
-    assert {*objects["Secret", "everwrite-tie"]["data"]} == {"ca.pem", "tie-0.key", "tie-0.pem", "tie-0.toml"}
+    assert {*mounted(objects, ("StatefulSet", "tie"))[1]} == {"ca.pem", "tie-0.key", "tie-0.pem", "tie-0.toml"}
 
 
 @pytest.mark.soak

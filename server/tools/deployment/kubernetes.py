@@ -1,4 +1,4 @@
-"""The Helm chart, and its values for each region of a cluster file."""
+"""The Helm chart, and its values and Secrets for each region of a cluster file."""
 
 from __future__ import annotations
 
@@ -32,19 +32,32 @@ def write_chart(cluster: Cluster, directory: Path) -> Path:
     for source in filter(Path.is_file, (_HERE / "chart").rglob("*")):
         update_file(target / source.relative_to(_HERE), source.read_bytes())
     for region in dict.fromkeys(member.region for member in cluster.processes):
+        shown, secrets = _region(cluster, region, directory)
         values = {
             "image": cluster.kubernetes.image or f"everwrite:{software_version()}",
             "namespace": cluster.kubernetes.namespace,
-            "regions": {region: _region(cluster, region, directory)},
+            "regions": {region: shown},
         }
-        # JSON is YAML too.
-        text = json.dumps(values, indent=2, ensure_ascii=False) + "\n"
-        update_file(target / f"{region}.yaml", text.encode(), mode=0o600)
+        items = [
+            {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "namespace": values["namespace"]}}
+            | {"data": data}
+            for name, data in secrets.items()
+        ]
+        manifest = {"apiVersion": "v1", "kind": "List", "items": items}
+        for folder, content in ((target, values), (target / "secrets", manifest)):
+            # JSON is YAML too.
+            text = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
+            update_file(folder / f"{region}.yaml", text.encode(), mode=0o600)
     return target
 
 
-def _region(cluster: Cluster, region: str, directory: Path) -> dict[str, Any]:
+def _region(cluster: Cluster, region: str, directory: Path) -> tuple[dict[str, Any], dict[str, dict[str, str]]]:
+    """A region's values, which have no secret, and the data of its Secrets by name."""
     members = [each for each in cluster.processes if each.region == region]
+    files = _encoded(file for each in members for file in _bundle_files(directory / "nodes" / each.name))
+    # A file that an operator has added may be a key.
+    public = {name: files.pop(name) for name in ("ca.pem", *(f"{each.name}.toml" for each in members))}
+    secrets = {f"everwrite-{region}-keys": files}
     values = {
         "replicas": len(members),
         "cpu": f"{cluster.resources.cpu:g}",
@@ -57,21 +70,24 @@ def _region(cluster: Cluster, region: str, directory: Path) -> dict[str, Any]:
             for each in members
             if NODES_SERVICE not in each.address.split(".")
         },
-        "files": _encoded(file for each in members for file in _bundle_files(directory / "nodes" / each.name)),
+        "files": public,
+        "secret": f"everwrite-{region}-keys",
     }
     if members[0].is_witness:
-        return values | _WITNESS_VALUES
+        return values | _WITNESS_VALUES, secrets
     if cluster.backup and (node := next((each for each in cluster.backup_nodes if each.region == region), None)):
         address = join_host_port(f"{node.name}.{NODES_SERVICE}", node.setting("http_port"))
         arguments = cluster.backup.arguments(address, tls=cluster.client_tls)
-        names = ["ca.pem", "password", *[BACKUP_KEY_FILE] * cluster.backup.encrypt]
+        names, secret = ["password", *[BACKUP_KEY_FILE] * cluster.backup.encrypt], f"everwrite-backup-{region}-keys"
+        secrets[secret] = _encoded(directory / name for name in names)
         values["backup"] = {
             # Kubernetes expands $(NAME).
             "args": [each.replace("$", "$$") for each in arguments],
             "directory": "" if cluster.backup.is_remote else cluster.backup.destination,
-            "files": _encoded(directory / name for name in names),
+            "files": {"ca.pem": public["ca.pem"]},
+            "secret": secret,
         }
-    return values
+    return values, secrets
 
 
 def _ports(member: Member) -> dict[str, int]:

@@ -4,6 +4,10 @@ image: ""
 namespace: ""
 regions: {}
 
+# Existing Secrets whose files the nodes also get in /etc/everwrite, each with a `name` and optionally `items`. For a
+# certificate of cert-manager, add {name: SECRET}, and set tls.cert = "tls.crt" and tls.key = "tls.key".
+extraSecrets: []
+
 imagePullSecrets: []
 # Empty: the default class.
 storageClass: ""
@@ -20,6 +24,8 @@ nodeServices:
 backup:
   # An optional Secret whose keys become variables, such as AWS_ACCESS_KEY_ID.
   environmentSecret: everwrite-backup
+  # As above, such as the ca.crt of the nodes' certificate.
+  extraSecrets: []
   serviceAccountName: ""
   # The volume for a destination that is a directory. By default it has the size of a node's.
   storageClass: ""

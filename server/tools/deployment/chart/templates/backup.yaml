@@ -60,9 +60,14 @@ spec:
       volumes:
         - {name: tmp, emptyDir: {}}
         - name: files
-          secret:
-            secretName: everwrite-backup-{{ $name }}
+          projected:
             defaultMode: 288  # 0440
+            sources:
+              - secret: {name: everwrite-backup-{{ $name }}}
+              - secret: {name: {{ quote $backup.secret }}}
+              {{- range $.Values.backup.extraSecrets }}
+              - secret: {{ toJson . }}
+              {{- end }}
         {{- if $backup.directory }}
         - name: backups
           persistentVolumeClaim: {claimName: everwrite-backup-{{ $name }}}

@@ -34,7 +34,7 @@ spec:
   template:
     metadata:
       labels: {{- include "everwrite.labels" $name | nindent 8 }}
-      # New settings or certificates make the pods outdated for rollout.sh.
+      # New settings make the pods outdated for rollout.sh.
       annotations: {{ merge (dict "checksum/files" (toJson $region.files | sha256sum)) $.Values.podAnnotations | toJson }}
     spec:
       {{- include "everwrite.pod" $ | nindent 6 }}
@@ -100,9 +100,14 @@ spec:
       volumes:
         - {name: tmp, emptyDir: {}}
         - name: bundles
-          secret:
-            secretName: everwrite-{{ $name }}
+          projected:
             defaultMode: 288  # 0440
+            sources:
+              - secret: {name: everwrite-{{ $name }}}
+              - secret: {name: {{ quote $region.secret }}}
+              {{- range $.Values.extraSecrets }}
+              - secret: {{ toJson . }}
+              {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
