@@ -5,10 +5,13 @@ from __future__ import annotations
 import ctypes
 import gc
 import os
+import shutil
 import signal
 import sys
+import tempfile
 import threading
 from collections.abc import Generator, Iterator
+from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -77,9 +80,24 @@ def pytest_testnodedown(node: Any, error: object) -> None:
     node.config.stash[LEFT_BEHIND] += getattr(node, "workeroutput", {}).get("left_behind", [])
 
 
+def hide_profile(config: pytest.Config) -> None:
+    """Keep commands from reading or replacing the user's profile, which names a real cluster."""
+    real = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+    folder = Path(tempfile.mkdtemp(prefix="everwrite-config-"))
+    config.add_cleanup(lambda: shutil.rmtree(folder))
+    # Not a directory, so that no test's `cluster init` is remembered for the next one.
+    (folder / "everwrite").touch()
+    for each in real.glob("*"):
+        if each.name != "everwrite":
+            (folder / each.name).symlink_to(each)  # pip and other tools keep their settings
+    os.environ["XDG_CONFIG_HOME"] = str(folder)
+    os.environ.pop("EVERWRITE_PROFILE", None)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[LEFT_BEHIND] = []
     gc.set_threshold(10_000)
+    hide_profile(config)
     # numpy's BLAS threads would spin on every core at each import.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Without cached bytecode, each of the hundreds of child processes compiles the server again.

@@ -118,10 +118,12 @@ class _Founders(msgspec.Struct, frozen=True, omit_defaults=True):
     added: list[str] = []  # the regions that wait for another one at their first start
 
 
-def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None = None) -> list[Bundle]:
+def write_bundles(
+    cluster: Cluster, directory: Path, *, new_region: str | None = None, renew: bool = False
+) -> list[Bundle]:
     """Create or update the cluster directory, and return the bundles in the order of the cluster file.
 
-    `new_region` gets new founders, even if the directory remembers a region of that name.
+    `new_region` gets new founders, even if the directory remembers a region of that name. `renew`: all certificates.
 
     Raises `ConfigError`. Nothing is written if the cluster file is invalid or contradicts the directory; after any
     other interruption, a second call completes the work.
@@ -149,7 +151,7 @@ def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None =
         files |= _backup_files(cluster, member, directory)
         existed = (bundle / f"{member.name}.toml").exists()
         changes = [
-            _issue_certificate(directory, bundle, config, _hosts(cluster, member, config)),
+            _issue_certificate(directory, bundle, config, _hosts(cluster, member, config), renew=renew),
             *(update_file(bundle / name, content) for name, content in files.items()),
             *(_remove(bundle / name) for name in (_BACKUP_UNIT_FILE, BACKUP_KEY_FILE) if name not in files),
         ]
@@ -283,13 +285,13 @@ def _hosts(cluster: Cluster, member: Member, config: NodeConfig) -> list[str]:
     return list(dict.fromkeys([member.address, *advertised, *certs.DEFAULT_HOSTS]))
 
 
-def _issue_certificate(directory: Path, bundle: Path, config: NodeConfig, hosts: list[str]) -> bool:
+def _issue_certificate(directory: Path, bundle: Path, config: NodeConfig, hosts: list[str], *, renew: bool) -> bool:
     """Issue the node's certificate, unless the present one is good for `RENEW_BEFORE`. Returns whether it did."""
     files = Certs(directory / "ca.pem", bundle / f"{config.node}.pem", bundle / f"{config.node}.key")
     with suppress(ConfigError):
         expires = certs.check_certs(msgspec.structs.replace(config, certs=files))
         lasts = expires is not None and expires - datetime.datetime.now(datetime.UTC) > RENEW_BEFORE
-        if lasts and certs.has_hosts(files.cert, hosts):
+        if lasts and not renew and certs.has_hosts(files.cert, hosts):
             return False
     certs.make_node(directory, region=config.region, node=config.node, hosts=hosts, force=True, to=bundle)
     return True

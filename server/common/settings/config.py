@@ -76,7 +76,7 @@ ENVIRONMENT_PREFIX = "EVERWRITE_"
 FILE_BYTES_MAX = 1 << 20
 
 # Variables of ours that are no settings: the file to read, and what the build and the tests listen to.
-_NOT_SETTINGS = re.compile(r"EVERWRITE_(PASSWORD|CONFIG|CHECKED|CFLAGS|LDFLAGS|BUILD_.*|TEST_.*|BENCH_.*)")
+_NOT_SETTINGS = re.compile(r"EVERWRITE_(PASSWORD|PROFILE|CONFIG|CHECKED|CFLAGS|LDFLAGS|BUILD_.*|TEST_.*|BENCH_.*)")
 # Kubernetes sets these for each service called everwrite or everwrite-*; refusing them would refuse to start there.
 _KUBERNETES = re.compile(r"EVERWRITE_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)")
 # The value that Kubernetes gives to <SERVICE>_PORT. For a service called everwrite-http that is also a setting's name.

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from everwrite.errors import CorruptionError, ServerError
-from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, poll_task
+from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option, poll_task
 from everwrite.server.tools.cmdline.support.options import output_option
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
@@ -17,7 +17,7 @@ __all__ = ["check_undamaged", "repair", "run_repair"]
 
 
 @click.command()
-@node_option
+@local_node_option
 @click.option("--dry-run", is_flag=True, help="Only report the differences.")
 @click.option("--thorough", is_flag=True, help="Also verify all files and compare tombstones.")
 @output_option

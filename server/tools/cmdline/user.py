@@ -14,7 +14,13 @@ import click
 from everwrite.errors import AuthenticationError, ProtocolError, ServerError
 from everwrite.server.commands.auth.passwords import digest_of, read_password_file
 from everwrite.server.tools.cmdline.support.login import LOGIN_HINT, current_login, login_options
-from everwrite.server.tools.cmdline.support.node_api import TIMEOUT_SECONDS, NodeAddress, endpoint_of, redis_address
+from everwrite.server.tools.cmdline.support.node_api import (
+    TIMEOUT_SECONDS,
+    NodeAddress,
+    default_to_profile,
+    endpoint_of,
+    redis_address,
+)
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
 
 __all__ = ["user"]
@@ -40,8 +46,9 @@ class _RedisAddress(NodeAddress):
 
 def _options[Command: Callable[..., Any]](command: Command) -> Command:
     return click.option(
-        "--node", "address", type=_EitherAddress(), metavar="HOST:PORT", default="127.0.0.1:7379", show_default=True,
-        help="HTTP address of any node, or its http:// or https:// URL. Its Redis address works too.",
+        "--node", "address", type=_EitherAddress(), metavar="HOST:PORT", default="127.0.0.1:7379",
+        callback=default_to_profile,
+        help="HTTP or Redis address of any node, or its URL.  [default: a node of the profile, or 127.0.0.1:7379]",
     )(login_options(output_option(command)))  # fmt: skip
 
 

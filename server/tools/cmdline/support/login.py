@@ -69,6 +69,13 @@ class Login:
                     self._password = read_password_file(self.password_file)[0]
         return (self.user or "default", self._password) if self.user or self._password else None
 
+    def default_to(self, password_file: str, tls_ca: str | None) -> None:
+        """Take a profile's files, unless options or variables say otherwise."""
+        if not (self.user or self.password_file or os.environ.get(PASSWORD_VARIABLE)):
+            self.password_file = Path(password_file)
+        if tls_ca and not self.tls_ca:
+            self.tls_ca = Path(tls_ca)
+
     def arguments(self) -> list[str]:
         """The options that give another process this login, from any directory. They contain no secret."""
         given = {each.name.replace("_", "-"): getattr(self, each.name) for each in fields(self)}
@@ -103,7 +110,7 @@ def login_options[Command: Callable[..., Any]](command: Command) -> Command:
         "--tls-key": {**file, "help": "Private key of --tls-cert, unless that file contains it."},
     }
     for flag, attributes in reversed(options.items()):
-        command = click.option(flag, expose_value=False, callback=_remember, **attributes)(command)
+        command = click.option(flag, expose_value=False, is_eager=True, callback=_remember, **attributes)(command)
     return command
 
 

@@ -7,10 +7,11 @@ import json
 import re
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import click
+from click.core import ParameterSource
 
 from everwrite.errors import AuthenticationError, ConfigError, EverwriteError, ServerError, UnreachableError
 from everwrite.server.common.util.addresses import normalize_address, split_address
@@ -29,7 +30,9 @@ __all__ = [
     "NodeAddress",
     "await_order",
     "call_node",
+    "default_to_profile",
     "endpoint_of",
+    "local_node_option",
     "node_option",
     "node_session",
     "poll_task",
@@ -44,17 +47,22 @@ __all__ = [
 TIMEOUT_SECONDS = 30.0
 REDIS_SECONDS = 15.0
 POLL_SECONDS = 0.1
+PROBE_SECONDS = 3.0
 
 
 class NodeAddress(click.types.StringParamType):
-    """A node's HTTP address, as `HOST:PORT` or a URL; converts to `HOST:PORT` or `https://HOST:PORT`."""
+    """A node's HTTP address or URL, or a node or region of the profile; converts to `[https://]HOST:PORT`."""
 
     schemes: ClassVar[dict[str, int]] = {"http": 80, "https": 443}
     tls_scheme = "https://"
     other_scheme, other_hint = "redis", "use the node's HTTP port, not its Redis port"
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Normalize the address, or fail with a usage error."""
+        """Normalize the address, or fail with a usage error. A node of the profile gets its login."""
+        from everwrite.server.tools.cmdline.support.profile import load_profile  # too slow for --help
+
+        if "http" in self.schemes and re.fullmatch(r"[\w.-]+", value) and (address := _from_profile(value)):
+            return address
         lower = value.strip().lower()
         try:
             address = normalize_address(value, self.schemes)
@@ -62,14 +70,63 @@ class NodeAddress(click.types.StringParamType):
             hint = f": {self.other_hint}" if re.match(f"{self.other_scheme}s?://", lower) else ""
             shown = re.sub(r"(?s)^(\w+://)?.*@", r"\1***@", value)
             self.fail(f"{shown!r} {error}{hint}", param, ctx)
+        # The profile's password must reach no other host.
+        with suppress(ConfigError):
+            if (profile := load_profile()) and any(node.address == address for node in profile.nodes):
+                current_login().default_to(profile.password_file, profile.tls_ca)
         return self.tls_scheme + address if lower.startswith(self.tls_scheme) else address
+
+
+def _from_profile(name: str | None) -> str | None:
+    """The address of the profile's first ready node: of any, or of those that a node's or region's name means."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    from everwrite.server.common.util.http_client import request
+    from everwrite.server.tools.cmdline.support.profile import load_profile
+
+    if (profile := load_profile()) is None:
+        return None
+    if not (nodes := [each for each in profile.nodes if name in (None, each.name, each.region)]):
+        return None
+    current_login().default_to(profile.password_file, profile.tls_ca)
+
+    def is_ready(node: Endpoint) -> bool | None:
+        try:
+            return request(node, "GET", "/readyz", None, PROBE_SECONDS)[0] == 200
+        except OSError:
+            return None
+
+    endpoints = [endpoint_of(each.address) for each in nodes]
+    ready = [is_ready(endpoints[0])]
+    if not ready[0]:
+        with ThreadPoolExecutor(len(nodes)) as pool:
+            ready += pool.map(is_ready, endpoints[1:])
+    # If none answers, the command reports that for the first, or waits for it.
+    node = nodes[min(range(len(ready)), key=lambda at: (not ready[at], ready[at] is None))]
+    echo_line(f"using node {node.name} of cluster {profile.cluster}", err=True)
+    return node.address
+
+
+def default_to_profile(context: click.Context, option: click.Parameter, address: str) -> str:
+    """The callback of a `--node` that any node may answer."""
+    is_default = context.get_parameter_source(str(option.name)) is ParameterSource.DEFAULT
+    return (_from_profile(None) if is_default and not context.resilient_parsing else None) or address
 
 
 def node_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Add `--node`, which the command receives as `address`, and the login options."""
     return click.option(
+        "--node", "address", type=NodeAddress(), metavar="HOST:PORT", default="127.0.0.1:7380",
+        callback=default_to_profile,
+        help="HTTP address or URL of any node.  [default: a node of the profile, or 127.0.0.1:7380]",
+    )(login_options(command))  # fmt: skip
+
+
+def local_node_option[Command: Callable[..., Any]](command: Command) -> Command:
+    """As `node_option`, for a command that acts on that node or its region, which no profile may choose."""
+    return click.option(
         "--node", "address", type=NodeAddress(), metavar="HOST:PORT", default="127.0.0.1:7380", show_default=True,
-        help="HTTP address of any node, or its http:// or https:// URL.",
+        help="HTTP address or URL of the node, or its name or region in the profile.",
     )(login_options(command))  # fmt: skip
 
 

@@ -13,7 +13,7 @@ import click
 
 from everwrite.server.common.settings.environment import PASSWORD_VARIABLE
 from everwrite.server.tools.cmdline.support.login import current_login
-from everwrite.server.tools.cmdline.support.node_api import node_option, tls_prefix
+from everwrite.server.tools.cmdline.support.node_api import local_node_option, tls_prefix
 from everwrite.server.tools.cmdline.traffic.anycast import AS_MAX, route_options
 from everwrite.server.tools.cmdline.traffic.haproxy import find_servers, shown_place
 
@@ -77,7 +77,7 @@ def _addresses(_context: click.Context, _option: click.Parameter, given: tuple[s
 
 
 @click.command()
-@node_option
+@local_node_option
 @click.option(
     "--neighbor", "neighbors", multiple=True, required=True, metavar="ADDRESS", callback=_addresses,
     help="A BGP neighbor. Repeatable.",

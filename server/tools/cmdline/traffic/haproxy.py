@@ -13,7 +13,7 @@ import click
 from everwrite.errors import EverwriteError, ServerError
 from everwrite.server.common.util.addresses import is_host, is_loopback, split_address
 from everwrite.server.tools.cmdline.support.login import Login, current_login
-from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, tls_prefix
+from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option, tls_prefix
 from everwrite.util.host_port import is_ip
 
 __all__ = ["Server", "find_servers", "haproxy", "haproxy_config", "shown_place"]
@@ -188,7 +188,7 @@ def shown_place(place: Place) -> str:
 
 
 @click.command()
-@node_option
+@local_node_option
 @click.option("--resp", type=click.IntRange(1, 65535), default=6379, show_default=True, help="Port for Redis clients.")
 @click.option("--http", type=click.IntRange(1, 65535), default=8080, show_default=True, help="Port for HTTP.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address for HAProxy to listen on.")

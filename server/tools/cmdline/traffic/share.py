@@ -6,14 +6,14 @@ import json
 
 import click
 
-from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option
 
 __all__ = ["share"]
 
 
 @click.command()
 @click.argument("percent", type=click.IntRange(0, 100), required=False)
-@node_option
+@local_node_option
 def share(percent: int | None, address: str) -> None:
     """Show or set a node's HAProxy weight, in PERCENT.
 
