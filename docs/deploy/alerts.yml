@@ -3,6 +3,34 @@
 groups:
   - name: everwrite
     rules:
+      - alert: EverwriteQuorumLost
+        expr: 'everwrite_region_replicas_alive < ignoring (level) everwrite_region_replicas_required{level="LOCAL_QUORUM"}'
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reaches too few nodes of its region for a quorum."
+          description: "everwrite status gives the cause and the next step (problem quorum)"
+      - alert: EverwriteNoLeader
+        expr: 'everwrite_partitions_without_leader > 0'
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader for {{ $value }} partitions."
+          description: "everwrite status gives the cause and the next step (problem no-leader)"
+      - alert: EverwriteWritesRefused
+        expr: 'everwrite_read_only == 1'
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes: its disk or those of its replicas are full, or it is out of file descriptors."
+          description: "everwrite status gives the cause and the next step (problem disk-full)"
+      - alert: EverwriteClockAhead
+        expr: 'everwrite_clock_refuses_writes == 1'
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes because its clock is ahead."
+          description: "everwrite status gives the cause and the next step (problem clock-ahead)"
       - alert: EverwriteNodeDown
         expr: 'up{job=~"everwrite.*"} == 0'
         for: 2m
@@ -17,13 +45,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports: a node runs, but fails its readiness check."
           description: "everwrite status gives the cause and the next step (problem not-ready)"
-      - alert: EverwriteQuorumLost
-        expr: 'everwrite_region_replicas_alive < ignoring (level) everwrite_region_replicas_required{level="LOCAL_QUORUM"}'
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} reaches too few nodes of its region for a quorum."
-          description: "everwrite status gives the cause and the next step (problem quorum)"
       - alert: EverwriteMarginLost
         expr: 'everwrite_problem{problem="margin"} == 1'
         for: 15m
@@ -38,13 +59,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports: a data node does not reach the witness, or its certificate expires."
           description: "everwrite status gives the cause and the next step (problem witness)"
-      - alert: EverwriteNoLeader
-        expr: 'everwrite_partitions_without_leader > 0'
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} has no leader for {{ $value }} partitions."
-          description: "everwrite status gives the cause and the next step (problem no-leader)"
       - alert: EverwriteRegionUnhealthy
         expr: 'quantile by (job, region) (0.5, everwrite_region_state) == 3'
         for: 1m
@@ -87,13 +101,6 @@ groups:
         annotations:
           summary: "The clocks of {{ $labels.instance }} and a peer differ too much to replicate."
           description: "everwrite status gives the cause and the next step (problem clock)"
-      - alert: EverwriteClockAhead
-        expr: 'everwrite_clock_refuses_writes == 1'
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} refuses writes because its clock is ahead."
-          description: "everwrite status gives the cause and the next step (problem clock-ahead)"
       - alert: EverwriteStorageDamaged
         expr: 'everwrite_storage_damaged == 1'
         for: 5m
@@ -161,15 +168,8 @@ groups:
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} reports: a database is taken over or being moved, a former home has unreplicated writes, or no region serves some keys."
+          summary: "{{ $labels.instance }} reports: a region or database is taken over, a former home has unreplicated writes, or keys need an expelled region."
           description: "everwrite status gives the cause and the next step (problem takeover)"
-      - alert: EverwriteWritesRefused
-        expr: 'everwrite_read_only == 1'
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} refuses writes: its disk or those of its replicas are full, or it is out of file descriptors."
-          description: "everwrite status gives the cause and the next step (problem disk-full)"
       - alert: EverwriteDiskLow
         expr: '(everwrite_disk_free_bytes < 20000000000) / everwrite_disk_capacity_bytes < 0.1'
         for: 5m

@@ -29,6 +29,7 @@ __all__ = [
     "fewest_tokens",
     "lack_of",
     "positions_in",
+    "read_varint",
 ]
 
 VERSION: Final = 1
@@ -241,15 +242,16 @@ def positions_in(question: bytes) -> dict[int, int]:
     contexts: list[dict[int, int]] = []
     at = 0
     while at < len(question):
-        size, at = _varint(question, at)
-        count, at = _varint(question, at + size)
+        size, at = read_varint(question, at)
+        count, at = read_varint(question, at + size)
         words = [int.from_bytes(question[at + 8 * i : at + 8 * i + 8], "little") for i in range(2 * count)]
         contexts.append(dict(zip(words[::2], words[1::2], strict=True)))
         at += 16 * count
     return merge(*contexts)
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """The varint at an offset, and the offset behind it."""
     value = shift = 0
     while True:
         byte = data[at]

@@ -176,9 +176,10 @@ class Cluster:
     def follow_advice(self, status):
         """Run the routine commands that a status report asks for."""
         status = " ".join(status.split())
-        for number in set(re.findall(r"`everwrite database discard (\d+)`", status)):
-            self.tool("database", "discard", number, at=FIRST_REGION)
-        for place in set(re.findall(r"`everwrite database take-over (\d+) (\S+) --as", status)):
+        for place in set(re.findall(r"`everwrite database discard ([^`]+)`", status)):
+            self.tool("database", "discard", *place.split(), at=FIRST_REGION)
+        stranded = " ".join(re.findall(r"was expelled: (.*?)\. Next", status))
+        for place in set(re.findall(r"regional keys in database (\d+) of ([\w-]+)", stranded)):
             self.tool("database", "take-over", *place, f"--as={ALIAS_DATABASE}", "--force", at=FIRST_REGION)
             self.command(FIRST_REGION, ALIAS_DATABASE, "FLUSHDB")  # a hand-back spares a keeper's keys
             self.tool("database", "hand-back", *place, "--force", at=FIRST_REGION)

@@ -14,7 +14,7 @@ from everwrite.server.control.database_moves import home_moves, scope_changes
 from everwrite.server.control.database_moves.messages import Transfer
 from everwrite.server.control.operations.registry import merged
 from everwrite.server.control.planning.redis_limits import set_limits
-from everwrite.server.control.planning.stranded import StrandedKeys
+from everwrite.server.control.planning.region_takeover import RegionTakeover, View
 from everwrite.server.control.region_health.drains import RESUME_SECONDS
 from everwrite.server.control.rings.ring_changes import carry_out
 from tests.simulation.test_residency import KEY, started
@@ -271,8 +271,12 @@ def test_config_set_evicts_as_in_redis_and_logs_the_plan(monkeypatch, caplog):
 
 
 def test_status_names_what_an_expulsion_strands(monkeypatch):
-    async def problems(regions):
-        return StrandedKeys(cluster.nodes[0].store.database, regions.planner).problems()
+    async def plan(regions):
+        takeover = RegionTakeover(
+            cluster.nodes[0].store.database, regions.homes, regions.mover, regions.drain_switch, regions.standby,
+            regions.configuration, regions.planner, uses_etcd=False, selected=set, written=lambda: None,
+        )  # fmt: skip
+        return takeover.steps("r2", View({"r0/0": takeover.usage()}, ["r2"], hears_witness=False))
 
     cluster = started(monkeypatch, 1, 1, 1)
     cluster.configure("buckets.q:.scope=regional", "databases.5.scope=regional")
@@ -280,17 +284,15 @@ def test_status_names_what_an_expulsion_strands(monkeypatch):
     for node in cluster.nodes[1:]:
         cluster.ask(node, b"INCR", node.path.frontend.key_map.stored(0, b"q:n"))
     cluster.wait(1.0)
-    assert not cluster.do(problems)
     cluster.nodes[2].crash()
     cluster.wait(3.0)
     assert cluster.nodes[0].path.regions.control.expel("r2", force=False) is None
     cluster.wait(2.0)
-    keys, home = cluster.do(problems)
-    assert "run `everwrite database take-over 0 r2 --as NUMBER`" in keys
-    assert "no region writes bucket h, because its home r2 was expelled" in home
-    cluster.do(lambda regions: regions.standby.order(Transfer(0, "r2", "r0", 9, False)))
-    cluster.do(lambda regions: regions.mover.move(b"h", "r0"))
-    assert not cluster.do(problems)
+    steps = cluster.do(plan)
+    assert [step.stopped for step in steps] == ["writes to h", "the jobs and other regional keys in database 0 of r2"]
+    for step in steps:
+        cluster.do(lambda _regions, step=step: step.run())
+    assert not cluster.do(plan)
 
 
 def test_a_drain_without_its_coordinator_can_be_cancelled_or_finishes(monkeypatch):

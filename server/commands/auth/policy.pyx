@@ -85,8 +85,8 @@ cdef class Policy:
         self.set_databases(range(DATABASES))
 
     def set_databases(self, ids):
-        """Set `KeyMap.ids`. A number that stands for a taken-over database needs the right to that one too."""
-        self.shown = [1 << number | 1 << database_number(each) for number, each in enumerate(ids)]
+        """Set `KeyMap.ids`. A number that stands for a taken-over database needs only the right to that one."""
+        self.shown = [1 << database_number(each) for each in ids]
 
     def set_users(self, dict users not None, *, bint requires_login):
         """Replace all users: `rules.User` by name. `requires_login`: new connections are anonymous."""

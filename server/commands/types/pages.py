@@ -55,7 +55,6 @@ class Page:
     # A column after the others of Unix times in ms, with its heading.
     times: tuple[str, Sequence[int | None]] | None = None
     links: Sequence[bytes | None] = ()  # for each row, the position of its content
-    is_escaped: bool = False  # its texts have backslash escapes of their own
     next: bytes | None = None
     last: bytes | None = None
 
@@ -69,6 +68,10 @@ class View:
     async def page(self, reader: PageReader, position: bytes) -> Page:
         """A bounded part of a key. Raises `ConfigError`."""
         raise NotImplementedError
+
+    def element_row(self, name: bytes, value: bytes) -> tuple[bytes, ...]:
+        """What clients see of an element of a `KeyContent`; empty for an internal one."""
+        return ()
 
     def layout(self, value: bytes) -> Page | None:
         """A short value that has no pages, if it is not best shown as it is."""

@@ -73,13 +73,6 @@ class Instance(NamedTuple):
         """The region that executes its writes."""
         return self.holder or self.region
 
-    def problem(self) -> str:
-        """What an operator still has to do about it; empty if it is served by its own region."""
-        if self.moving and not self.is_global:
-            return f"{self} is being moved, and refuses writes: see `everwrite operations`"
-        command = f"`everwrite database hand-back {self.number} {self.region}`"
-        return self.holder and f"{self.holder} serves {self} as database {self.alias}: to end that, run {command}"
-
     def changes(self) -> dict[str, Value | None]:
         """The settings that describe it, by path; None for those that have their default."""
         fields = {name: getattr(self, name) for name in self._field_defaults}

@@ -12,12 +12,14 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-__all__ = ["CALLER", "INTERNAL", "Caller", "call_for", "http_caller"]
+__all__ = ["CALLER", "INSPECTION", "INTERNAL", "Caller", "call_for", "http_caller"]
 
 # The caller that the current task or callback works for; its requests to other nodes take it along.
 CALLER: Final = ContextVar("caller", default=b"")
 # For a node's own commands. Clients expect host:port.
 INTERNAL: Final = "forwarded:0"
+# For the dashboard's reads, which are no part of the workload that it shows.
+INSPECTION: Final = b" dashboard:0"
 USER_BYTES_MAX: Final = 128
 _UNPRINTABLE: Final = re.compile(rb"[^ -~]")
 

@@ -131,13 +131,21 @@ class Standby:
     def problems(self) -> list[str]:
         """What an operator still has to do after takeovers and failovers."""
         instances = instances_in(self._configuration.document.settings)
-        return [*self._fences.problems(), *filter(None, map(Instance.problem, instances))] + [
-            f"{name_of(late_set.prefix) if late_set.epoch else each} has sealed keys of its former home "
-            f"{late_set.writer}: see `everwrite conflicts list --unreplicated`, then run "
-            f"`everwrite database discard {each.number}`"
-            for each in self._databases_with_late_sets()
-            for late_set in self._late_sets.of(each)
-        ]
+        regional = [each for each in instances if not each.is_global]
+        moving = (each for each in regional if each.moving)
+        found = [f"{each} is being moved, and refuses writes: see `everwrite operations`" for each in moving]
+        for each in (*self._databases_with_late_sets(), *regional):
+            for late_set in self._late_sets.of(each):
+                if (writer := late_set.writer) in self._regions() and not self._regions()[writer]:
+                    continue  # only its return shows whether it has any
+                command = f"everwrite database discard {each.number}" + f" {each.region}" * (not each.is_global)
+                advice = f"see `everwrite conflicts list --unreplicated`, then run `{command}`"
+                fences = self._table.open_fences(self._table.newest(late_set.prefix))
+                if writer not in self._expelled() and any(fence.region == writer for fence in fences):
+                    advice = f"more can arrive until all nodes of {writer} run and are repaired"
+                name = name_of(late_set.prefix) if late_set.epoch and each.is_global else each
+                found.append(f"{name} has sealed keys of its former home {writer}: {advice}")
+        return [*self._fences.problems(), *found]
 
     def _databases_with_late_sets(self) -> list[Instance]:
         return [self._instance(number, ALL_REGIONS) for number in sorted(self._late_sets.ids()) if number < DATABASES]

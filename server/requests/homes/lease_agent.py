@@ -142,14 +142,7 @@ class LeaseAgent:
     def problems(self) -> list[str]:
         """The automatic homes that the loss of one region would leave without a majority of voters or a successor."""
         stale, found = self._grantor.stale() | (self._witness.stale if self._witness.is_up else {}), []
-        table, reachable = self._homes.table, {self._broadcast.region, *self._standing().reachable}
-        for move in table.automatic():
-            is_outvoted = 2 * len(reachable.intersection(move.voters)) <= len(move.voters)
-            if self._stores and move.region == table.region and is_outvoted and not table.holds_lease(move):
-                found.append(
-                    f"{move.region} reaches no majority of the voters, and writes nothing to {name_of(move.prefix)}. "
-                    f"If they are gone, run `{move_command(move.prefix, move.region)} --force --failover manual`"
-                )
+        for move in self._homes.table.automatic():
             regions = self._electors(move.prefix)
             left = [name for name in move.voters if name in regions]
             if 2 * (len(left) - 1) > len(move.voters):
@@ -171,8 +164,8 @@ class LeaseAgent:
             return "no other region may store it"
         if not (serving := [region for region in others if region not in self._homes.table.drained()]):
             return (
-                "every other region that may store it is drained: run `everwrite region restore REGION`, or during "
-                "maintenance add `--ignore failover`"
+                f"every other region that may store it is drained: run `everwrite region restore {others[0]}`, or "
+                "during maintenance add `--ignore failover`"
             )
         if not any(region in move.voters for region in serving):
             return f"{serving[0]} may store it, but is no voter yet: make all nodes reachable, or move the home again"
@@ -272,11 +265,7 @@ def _staleness(region: str | None) -> str:
     """Why the voters would not elect the `region`, and what to do; empty without one."""
     if region is None:
         return ""
-    return (
-        f"{region} is not known to be within {LAG_SECONDS_MAX:g} s of the home's writes. Restore its link, and let it "
-        f"catch up. If the home is gone for good, run `everwrite home move` to {region} with `--force`, which "
-        "sets aside the writes that it lacks"
-    )
+    return f"{region} is not known to be within {LAG_SECONDS_MAX:g} s of the home's writes: start or reconnect it"
 
 
 def _log_election(move: Move) -> None:

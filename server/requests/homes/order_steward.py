@@ -18,7 +18,7 @@ from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.common.settings.ordering import UNORDERED, ordering_in
 from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.requests.homes.broadcast import USE, Broadcast
-from everwrite.server.requests.homes.moves import ORDER_MARK, Move, keys_prefix, move_command, name_of
+from everwrite.server.requests.homes.moves import ORDER_MARK, Move, keys_prefix, name_of
 from everwrite.server.requests.homes.order_table import vacancies
 from everwrite.server.requests.homes.order_use import SLICE_SECONDS, Following, RecentUse, Use
 
@@ -258,13 +258,3 @@ class OrderSteward:
         row = self._table.order_rows.row_of(database_prefix(number) + name)
         home = self._table.newest(row or ORDER_MARK).region or "a home that is not chosen yet"
         return f"ordered commands: run in {home}, and cost a round trip in other regions (ordering = home)"
-
-    def problems(self) -> list[str]:
-        """The homes that are lost and do not fail over."""
-        away = {region for region, nodes in self._broadcast.regions().items() if not nodes}
-        lost = (each for each in self._table.order_moves() if each.region in away and not each.voters)
-        return [
-            f"{name_of(each.prefix)} (locks, pops, scripts) stop in {self._region}, which cannot reach their home "
-            f"{each.region}. If it is down, run `{move_command(each.prefix, self._region)} --force`"
-            for each in lost if self._table.ordering.is_used
-        ]  # fmt: skip

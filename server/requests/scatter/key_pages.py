@@ -23,8 +23,10 @@ class KeyPages:
     def __init__(self, listings: FreshListings, timeout_seconds: float) -> None:
         self._listings, self._timeout_seconds = listings, timeout_seconds
 
-    async def page(self, prefix: bytes, after: bytes | None, limit: int, kind: str, level: Level) -> _Page:
-        """At most `limit` keys of database 0 behind `after`, and the `after` of the next page (None: the end).
+    async def page(
+        self, prefix: bytes, after: bytes | None, limit: int, kind: str, level: Level, database: int
+    ) -> _Page:
+        """At most `limit` keys of a database id behind `after`, and the `after` of the next page (None: the end).
 
         `kind` is a Redis type, or empty for all. Above ONE, the page is as fresh as a read. Raises `Unavailable`.
         """
@@ -35,6 +37,7 @@ class KeyPages:
             lambda bitmap: [*words, b"PARTITIONS", bitmap] if bitmap else words,
             self._timeout_seconds,
             at_leaders=level > Level.ONE,
+            database=database,
         )
         return _merged([_page_in(reply) for reply in replies], limit)
 

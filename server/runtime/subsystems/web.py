@@ -18,7 +18,7 @@ from everwrite.server.control.healing.manual_repair import ManualRepair
 from everwrite.server.control.healing.scrubber import Scrubber
 from everwrite.server.control.operations.registry import Operations
 from everwrite.server.control.operations.transfers import NodeState, TransferHost, Transfers
-from everwrite.server.control.planning.stranded import StrandedKeys
+from everwrite.server.control.planning.region_takeover import RegionTakeover
 from everwrite.server.control.rings.pinning import Pinning
 from everwrite.server.replication.protocol.wire.request_kinds import BACKUP
 from everwrite.server.requests.deferred.intake import Intake
@@ -124,7 +124,11 @@ class Web:
         self.feed, self.health, self.intake, self.lab = events.feed, failover.health, intake, lab
         self.failing, self.missed_writes = failover.failing, lambda: failover.failing.missed.counts
         self.search, self.witness = search, failover.witness
-        self.stranded = StrandedKeys(store, self.planner)
+        self.takeover = RegionTakeover(
+            store, self.homes, self.mover, regions.drain_switch, self.standby, self.configuration, self.planner,
+            uses_etcd=config.etcd is not None, selected=lambda: {each.database for each in self.frontend.clients()},
+            written=messaging.transport.local_write,
+        )  # fmt: skip
 
         self.lost_writes = LostWrites(self.journal, (config.cluster, config.region, config.node), self._alert)
         self.inspector: Inspector = Inspector(self)

@@ -11,12 +11,12 @@ from functools import partial
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Any, Final
 
-from everwrite.crdt.database_keys import database_number
-from everwrite.server.commands.handlers.command_table import has_flag, row_of
+from everwrite.crdt.database_keys import client_key, database_number
+from everwrite.server.commands.handlers.command_table import has_flag, key_positions, row_of
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import OK, CommandError, integer, shown, word
 from everwrite.server.commands.resp.resp import Error, RespParser, Verbatim, encode
-from everwrite.server.common.util.callers import CALLER, Caller
+from everwrite.server.common.util.callers import CALLER, INSPECTION, Caller
 from everwrite.server.common.util.stalls import CAUSES, STALL_MS, Stalls
 from everwrite.server.requests.reactor.callers import CallerRuns
 from everwrite.server.services.admin.parameters import LONG_MAX, Parameters, parse_number
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Diagnostics"]
 
+_DASHBOARD: Final = Caller.parse(INSPECTION).address
 SLOWLOG_WORDS_MAX: Final = 32
 SLOWLOG_WORD_BYTES_MAX: Final = 128
 SLOWLOG_ENTRIES_MAX: Final = 100_000
@@ -255,7 +256,9 @@ class Diagnostics:
         for command in RespParser().feed(text):
             # A context begins with the database id, a varint whose lowest bits are the number.
             selected, words = (database_number(command[0][0]), command[1:]) if has_contexts else (database, command)
-            caller = Caller.parse(runs.at(tail))
+            caller, words = Caller.parse(runs.at(tail)), list(words)
+            for position in key_positions(words):  # another node sends keys as they are stored
+                words[position] = client_key(words[position])
             if nanoseconds >= 0:
                 self._note_slow(words, at_ns, nanoseconds, caller)
             else:
@@ -265,7 +268,7 @@ class Diagnostics:
     def _note_slow(self, words: list[bytes], at_ns: int, nanoseconds: int, caller: Caller) -> None:
         row, seconds = row_of(words[:2]), at_ns // 10**9
         flags = row.flags if row else ()
-        if "skip_slowlog" not in flags:
+        if "skip_slowlog" not in flags and caller.address != _DASHBOARD:
             self._slow_log.add(words, seconds, nanoseconds // 1000, caller)
         self._spikes.add("fast-command" if "fast" in flags else "command", seconds, nanoseconds // 10**6)
 

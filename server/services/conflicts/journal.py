@@ -28,6 +28,7 @@ import trio
 import everwrite
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.discarded import DOUBTFUL, LOST, OVERRIDE, VOID_RULES, Discarded, notes_bytes, take_notes
+from everwrite.crdt.database_keys import client_key
 from everwrite.errors import EverwriteError, FormatError, StorageError
 from everwrite.replica.store import clock_of
 from everwrite.types.json.json_view import ROOT_LOCATION
@@ -351,7 +352,7 @@ class Journal:
         found: list[Conflict] = []
         for conflict in islice(self._newest(), looks):
             if (
-                conflict.key.startswith(prefix)
+                (client_key(conflict.key).startswith(prefix) or conflict.key.startswith(prefix))
                 and (rule is None or conflict.rule == rule)
                 and (region is None or names.get(conflict.loser[0], ("", ""))[0] == region)
                 and since_ms <= conflict.at_ms

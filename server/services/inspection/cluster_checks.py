@@ -3,40 +3,34 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 from everwrite.server.services.inspection.findings import (
     NO_WITNESS_SETTING,
-    REFUSAL_ADVICE,
     Finding,
+    absent_nodes,
     bring_back,
     described,
     each_node,
+    link_fault,
+    refusal_advice,
+    refusal_between,
     rough_duration,
 )
 from everwrite.server.services.inspection.lag_checks import lag_source
 from everwrite.server.services.inspection.node_checks import CERTIFICATE_DAYS_MIN
+from everwrite.server.services.inspection.outages import restore_advice
 from everwrite.util.quantities import plural
 
 # A new cluster gets this long for its first backup.
 FIRST_BACKUP_SECONDS: Final = 3600
-# By the cause with which a link has ended, where that is not the network.
-_LINK_ADVICE: Final = {
-    "disk_full": "free or enlarge the full disks in {}",
-    "clock_drift": "correct the system clocks, for example with NTP",
-    "descriptors": "raise the limit of open files",
-}
 
 
 def backup_age_seconds(status: Any) -> float | None:
     """The age of the newest complete backup; None if no node knows of one."""
     newest = max((vitals["backup_at_ms"] or 0 for _, vitals in each_node(status, "vitals")), default=0)
     return max(0.0, (status["at_ms"] - newest) / 1000) if newest else None
-
-
-def _absent(status: Any, region: str) -> str:
-    return ", ".join(node["node"] for node in status["nodes"] if node["region"] == region and not node["reachable"])
 
 
 def nodes_down(status: Any) -> Iterator[Finding]:
@@ -51,7 +45,7 @@ def nodes_refused(status: Any) -> Iterator[Finding]:
     for node in status["nodes"]:
         if kind := node.get("refused"):
             cause = f"node {node['node']} runs, but is refused for its {kind}: {node['error']}"
-            yield Finding(cause, _refusal_advice(kind, node["node"]))
+            yield Finding(cause, refusal_advice(kind, node["node"]))
     # A copy of a node is refused while the original reports.
     running = {f"{node['region']}/{node['node']}": node["node"] for node in status["nodes"] if node["reachable"]}
     copies = {
@@ -62,28 +56,14 @@ def nodes_refused(status: Any) -> Iterator[Finding]:
     }
     for name, message in copies.items():
         cause = f"a process that runs as node {name} is refused for its directory: {message}"
-        yield Finding(cause, _refusal_advice("directory", name), advisory=True)
-
-
-def _refusal_advice(kind: str, node: str) -> str:
-    return REFUSAL_ADVICE.get(kind, "see the log of {node}").format(node=node)
-
-
-def _refusal_between(status: Any, sources: Collection[str], targets: Collection[str]) -> tuple[str, str]:
-    """The message and the advice if one of these regions or REGION/NODEs refuses one of those; else empty."""
-    for node in status["nodes"]:
-        for peer, refusal in node.get("refusals", {}).items():
-            own, other = {node["region"], f"{node['region']}/{node['node']}"}, {peer, peer.partition("/")[0]}
-            if (own & {*sources} and other & {*targets}) or (own & {*targets} and other & {*sources}):
-                return refusal["message"], _refusal_advice(refusal["kind"], peer)
-    return "", ""
+        yield Finding(cause, refusal_advice("directory", name), advisory=True)
 
 
 def nodes_not_ready(status: Any) -> Iterator[Finding]:
     """Nodes that run, but cannot serve."""
     for node in status["nodes"]:
         if node["reachable"] and node["reasons"]:
-            absent = _absent(status, node["region"])
+            absent = absent_nodes(status, node["region"])
             cause = f"node {node['node']} is not ready: {'; '.join(node['reasons'])}"
             yield Finding(cause, absent and f"{bring_back(status, absent)}, and remove any other cause named here")
 
@@ -116,7 +96,7 @@ def margins(status: Any) -> Iterator[Finding]:
         yield Finding(
             f"without {', '.join(down)}, GLOBAL_QUORUM, SERIAL and changes of the configuration stop if another "
             "region fails",
-            nodes=", ".join(_absent(status, name) for name in down),
+            nodes=", ".join(absent_nodes(status, name) for name in down),
         )
 
 
@@ -150,7 +130,7 @@ def leaders(status: Any) -> Iterator[Finding]:
     """Regions with leaderless partitions."""
     for region in status["regions"]:
         if (ring := region["ring"]) and (count := ring["partitions_without_leader"]):
-            absent = _absent(status, region["region"])
+            absent = absent_nodes(status, region["region"])
             cause = f"region {region['region']} has no leader for {plural(count, 'partition')}"
             yield Finding(cause, bring_back(status, absent))
 
@@ -164,9 +144,9 @@ def regions(status: Any) -> Iterator[Finding]:
         if state == "healthy" or (state == "degraded" and region["reasons"] and not reasons):
             continue
         if region.get("declared"):
-            advice = f"run `everwrite region restore {name}` once it can serve again"
+            advice = restore_advice(status, name)
         else:
-            advice = bring_back(status, _absent(status, name))
+            advice = bring_back(status, absent_nodes(status, name))
         yield Finding(": ".join(filter(None, [f"region {name} is {state}", "; ".join(reasons)])), advice)
 
 
@@ -174,7 +154,7 @@ def rebalancing(status: Any) -> Iterator[Finding]:
     """Regions that are moving partitions."""
     for region in status["regions"]:
         if (ring := region["ring"]) and (change := ring["change"]):
-            absent = _absent(status, region["region"])
+            absent = absent_nodes(status, region["region"])
             yield Finding(
                 f"region {region['region']} is rebalancing: {plural(change['partitions_left'], 'partition')} left, "
                 f"{plural(change['replicas_left'], 'replica')} to copy",
@@ -188,12 +168,9 @@ def links(status: Any) -> Iterator[Finding]:
     for link in status["links"]:
         source, target = link["from"], link["to"]
         if not link["connected"] and {source, target} <= reporting:
-            error, advice = _refusal_between(status, [source], [target])
-            if not error:
-                error = link.get("error", "")
-                advice = _LINK_ADVICE.get(link.get("error_cause", "").removeprefix("peer_"), "").format(target)
+            error, advice = link_fault(status, link)
             cause = f"replication from {source} to {target} is interrupted{error and f': {error}'}"
-            yield Finding(cause, advice, one=source, other=target)
+            yield Finding(cause, advice)
     yield from _node_links(status)
 
 
@@ -211,7 +188,7 @@ def _node_links(status: Any) -> Iterator[Finding]:
         if others := sorted(lost[name]):
             for other in others:
                 lost[other].discard(name)
-            error, advice = _refusal_between(status, [name], others)
+            error, advice = refusal_between(status, [name], others)
             effects = _link_effects(status, running[name], [running[other] for other in others])
             cause = f"node {name} has no link to {', '.join(others)}{error and f' ({error})'}: {effects}"
             yield Finding(cause, advice, one=name, other=", ".join(others))
@@ -234,9 +211,8 @@ def configuration(status: Any) -> Iterator[Finding]:
     if problem := next(filter(None, (node.get("configuration_problem") for node in status["nodes"])), None):
         yield Finding(f"the configuration cannot be changed: {problem}")
     elif changeable == {False}:
-        absent = ", ".join(node["node"] for node in status["nodes"] if not node["reachable"])
         cause = "the configuration cannot be changed: too few of its voters are reachable"
-        yield Finding(cause, bring_back(status, absent) or "restore the links between them")
+        yield Finding(cause, bring_back(status, absent_nodes(status)) or "restore the links between them")
     # Only the node that applies them knows the cause.
     if problem := max((node.get("preset_problem") or "" for node in status["nodes"]), key=len, default=""):
         yield Finding(problem)
@@ -244,8 +220,7 @@ def configuration(status: Any) -> Iterator[Finding]:
 
 def _awaiting(status: Any, cause: str) -> Finding:
     """Work that needs every node."""
-    absent = ", ".join(node["node"] for node in status["nodes"] if not node["reachable"])
-    return Finding(cause, bring_back(status, absent))
+    return Finding(cause, bring_back(status, absent_nodes(status)))
 
 
 def missing_writes(status: Any) -> Iterator[Finding]:

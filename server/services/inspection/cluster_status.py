@@ -11,6 +11,7 @@ from everwrite.server.common.placement.residency import Rules, recovery_lag
 from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, Release
 from everwrite.server.control.operations.runner import LongOperation
+from everwrite.server.control.planning.region_takeover import Usage
 from everwrite.server.control.witness.messages import WitnessView
 from everwrite.server.replication.protocol.peer import Refusal
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
@@ -170,6 +171,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     refusals: dict[str, Refusal] = {}  # by REGION/NODE, the peers that it refuses or that refuse it
     operations: list[LongOperation] | None = None  # None: its release lists none
     witness: WitnessView | None = None
+    usage: Usage = Usage()
 
 
 def links_of(own_region: str, peers: Iterable[Mapping[str, Any]]) -> dict[str, Link]:
@@ -287,7 +289,7 @@ def _node(name: str, reports: Mapping[str, NodeReport | str]) -> dict[str, Any]:
     report = refusal.message if refusal else reports[name]
     error, report = (report, NodeReport()) if isinstance(report, str) else (None, report)
     fields = msgspec.to_builtins(report)
-    for internal in ("ring", "links", "peers", "release", "cluster_version", "read_only", "witness"):
+    for internal in ("ring", "links", "peers", "release", "cluster_version", "read_only", "witness", "usage"):
         del fields[internal]
     fields["refusals"] = {peer: each._asdict() for peer, each in report.refusals.items()}
     fields["refused"] = refusal.kind if refusal else None

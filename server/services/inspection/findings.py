@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 __all__ = [
@@ -11,9 +11,13 @@ __all__ = [
     "START",
     "Detector",
     "Finding",
+    "absent_nodes",
     "bring_back",
     "described",
     "each_node",
+    "link_fault",
+    "refusal_advice",
+    "refusal_between",
     "rough_duration",
 ]
 
@@ -30,6 +34,12 @@ REFUSAL_ADVICE: Final = {
     "clock": "correct the system clocks of {node} and its peers, for example with NTP",
     "directory": "give {node} its own data directory, and stop any copy of it",
     "configuration": "correct the settings that the cause names",
+}
+# By the cause with which a link has ended, where that is not the network.
+_LINK_ADVICE: Final = {
+    "disk_full": "free or enlarge the full disks in {}",
+    "clock_drift": "correct the system clocks, for example with NTP",
+    "descriptors": "raise the limit of open files",
 }
 
 
@@ -49,6 +59,12 @@ Detector = Callable[[Any], Iterator[Finding]]
 def each_node(status: Any, part: str) -> list[tuple[str, Any]]:
     """The name of each node that reports a part, such as "vitals", with that part."""
     return [(node["node"], node[part]) for node in status["nodes"] if node.get(part)]
+
+
+def absent_nodes(status: Any, region: str | None = None) -> str:
+    """The nodes that do not report, of one region or of all, as a list for `bring_back`."""
+    absent = (node for node in status["nodes"] if not node["reachable"])
+    return ", ".join(node["node"] for node in absent if region in (None, node["region"]))
 
 
 def bring_back(status: Any, names: str) -> str:
@@ -72,6 +88,30 @@ def bring_back(status: Any, names: str) -> str:
         "end the refusal of": [name for name in listed if name in refused],
     }
     return " and ".join(f"{step} {', '.join(nodes)}" for step, nodes in steps.items() if nodes)
+
+
+def refusal_advice(kind: str, node: str) -> str:
+    """What ends a refusal of this kind."""
+    return REFUSAL_ADVICE.get(kind, "see the log of {node}").format(node=node)
+
+
+def refusal_between(status: Any, sources: Collection[str], targets: Collection[str]) -> tuple[str, str]:
+    """The message and the advice if one of these regions or REGION/NODEs refuses one of those; else empty."""
+    for node in status["nodes"]:
+        for peer, refusal in node.get("refusals", {}).items():
+            own, other = {node["region"], f"{node['region']}/{node['node']}"}, {peer, peer.partition("/")[0]}
+            if (own & {*sources} and other & {*targets}) or (own & {*targets} and other & {*sources}):
+                return refusal["message"], refusal_advice(refusal["kind"], peer)
+    return "", ""
+
+
+def link_fault(status: Any, link: Any) -> tuple[str, str]:
+    """The error of a link between regions that is not connected, and the advice for it."""
+    source, target = link["from"], link["to"]
+    if (refusal := refusal_between(status, [source], [target]))[0]:
+        return refusal
+    advice = _LINK_ADVICE.get(link.get("error_cause", "").removeprefix("peer_"), "").format(target)
+    return link.get("error", ""), advice or f"restore the network path between {source} and {target}"
 
 
 def described(field: str) -> Detector:

@@ -20,9 +20,12 @@ from everwrite.server.common.placement.residency import recovery_lag
 from everwrite.server.common.placement.view import ring_shown
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import RELEASE, software_version
+from everwrite.server.common.util.callers import CALLER, INSPECTION
 from everwrite.server.control.operations.registry import Operations, merged
 from everwrite.server.control.operations.resumption import COORDINATING
 from everwrite.server.control.operations.runner import LongOperation
+from everwrite.server.control.planning.region_takeover import RegionTakeover, View
+from everwrite.server.control.region_health.health import Finding
 from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.wire.request_kinds import INSPECT
@@ -33,6 +36,7 @@ from everwrite.server.services.inspection.cluster_status import NodeReport, Ring
 from everwrite.server.services.inspection.key_report import key_page, key_report
 from everwrite.server.services.inspection.node_checks import EXPECTED_CODES
 from everwrite.server.services.inspection.ordering_notes import ordering_notes
+from everwrite.server.services.inspection.outages import outage_fields
 from everwrite.server.services.inspection.problems import Occurrence, find_problems, problem_fields
 from everwrite.server.services.inspection.upgrade_status import UpgradeStatus, upgrade_status
 
@@ -44,7 +48,6 @@ if TYPE_CHECKING:
     from everwrite.server.control.config_sync.preset_agent import PresetAgent
     from everwrite.server.control.database_moves.service import Standby
     from everwrite.server.control.erasure.service import Erasures
-    from everwrite.server.control.planning.stranded import StrandedKeys
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
     from everwrite.server.control.witness.agent import WitnessAgent
@@ -98,7 +101,7 @@ class InspectedNode(Protocol):
     home_leases: LeaseAgent
     move_sync: MoveSync
     orders: OrderSteward
-    stranded: StrandedKeys
+    takeover: RegionTakeover
     erasures: Erasures
     operations: Operations
     lost_writes: LostWrites
@@ -188,12 +191,30 @@ class Inspector:
             "latency_bounds_seconds": self._node.frontend.latency()[0],
             **summarize(health["regions"], reports, last_heard, rules),
             "members": self._node.regions.shown(),
+            **outage_fields(self._node.takeover, self._view(reports), self._expelled()),
             "residency": self._node.residency_status(),
             "erasures": self._node.erasures.problems(),
             "operations": msgspec.to_builtins(_operations_in(reports)[0]),
             "upgrade": msgspec.to_builtins(upgrade_status(reports)),
             "events": health["events"][-EVENTS_MAX:],
         }
+
+    async def view(self) -> View:
+        """What the plan for a lost region needs, from new reports of all nodes."""
+        return self._view((await self._collect())[0])
+
+    def _view(self, reports: Mapping[str, NodeReport | str]) -> View:
+        usage = {name: each.usage for name, each in reports.items() if isinstance(each, NodeReport)}
+        silent = {name.partition("/")[0] for name in reports} - {name.partition("/")[0] for name in usage}
+        # A region that has never run has nothing to take over, and one that the witness hears is only cut off.
+        met = {region for region, _ in origin_names(self._node.store).values()}
+        verdicts = self._node.health.health.verdicts(trio.current_time())
+        down = {region for region in silent & met if verdicts.get(region, Finding.DOWN) is Finding.DOWN}
+        hears_witness = any(x.witness and not x.witness.error for x in reports.values() if isinstance(x, NodeReport))
+        return View(usage, down | self._expelled(), hears_witness)
+
+    def _expelled(self) -> set[str]:
+        return {*self._node.takeover.planner.state().expelled}
 
     async def upgrade(self) -> UpgradeStatus:
         """The progress of an upgrade, from new reports of all nodes."""
@@ -421,7 +442,12 @@ class Inspector:
         node = self._node
 
         async def run(words: list[bytes]) -> Any:
-            reply = await node.remote.run_here(request_of(words), Level.ONE, 2, seconds)
+            node.monitor.inspected[key] += 1
+            previous = CALLER.set(INSPECTION)
+            try:
+                reply = await node.remote.run_here(request_of(words), Level.ONE, 2, seconds)
+            finally:
+                CALLER.reset(previous)
             if not reply or reply.startswith(b"-"):
                 raise ConfigError(error_text(reply) if reply else "this node no longer serves the key")
             return decode(reply)
@@ -461,8 +487,8 @@ class Inspector:
             log_seconds_left=self.log_seconds_left(),
             configuration_problem=node.configuration.problem(),
             preset_problem=node.presets.problem(),
-            takeovers=node.standby.problems() + node.stranded.problems(),
-            failover_problems=node.home_leases.problems() + node.move_sync.problems() + node.orders.problems(),
+            takeovers=node.standby.problems(),
+            failover_problems=node.home_leases.problems() + node.move_sync.problems(),
             round_trips=node.orders.recent.round_trips(),
             lost_writes=node.lost_writes.problems(),
             missing_writes=node.replicator.filling.problems(),
@@ -479,6 +505,7 @@ class Inspector:
             },
             operations=node.operations.listed(),
             witness=node.witness.view(),
+            usage=node.takeover.usage(),
             **self._placement(),
         )
 

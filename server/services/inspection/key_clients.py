@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Final
 
-from everwrite.server.common.util.callers import Caller
+from everwrite.server.common.util.callers import INSPECTION, Caller
 
 __all__ = ["KeyClients"]
 
@@ -35,6 +35,6 @@ class KeyClients:
         kept, counts = key[:KEY_BYTES_KEPT], Counter[bytes]()
         for window in self._windows:
             for (sampled, caller), count in window:
-                if sampled == kept:
+                if sampled == kept and not caller.endswith(INSPECTION):
                     counts[caller] += count
         return [Caller.parse(caller) for caller, _ in counts.most_common(CLIENTS_MAX)]

@@ -145,7 +145,6 @@ def _shown_page(kind: str, page: Page) -> dict[str, Any]:
         "rows": [[_cell(cell) for cell in row[:_CELLS_MAX]] for row in page.rows],
         "cells_left_out": [max(len(row) - _CELLS_MAX, 0) for row in page.rows],
         "has_pairs": page.has_pairs,
-        "is_escaped": page.is_escaped,
         "numbering": page.numbering,
         "times": page.times,
         "links": [*map(cursor, page.links)],

@@ -87,6 +87,7 @@ class Monitor:
         self._expiry, self._memory = expiry, memory
         self.key_clients = KeyClients(frontend.command_stats.take_key_callers, WINDOW_SAMPLES)
         self._headroom: deque[tuple[float, int]] = deque(maxlen=DISK_SAMPLES)
+        self.inspected = Counter[bytes]()  # the dashboard's reads since the last sample, by stored key
         self._samples = deque([_Sample(trio.current_time(), 0, Counter(), {})], maxlen=WINDOW_SAMPLES + 1)
 
     async def run(self) -> None:
@@ -111,7 +112,9 @@ class Monitor:
         accesses, keys = self._frontend.key_samples.take()
         least = 1 if accesses == len(keys) else HOT_DRAWS_MIN
         drawn = Counter(keys).most_common(2 * HOT_KEYS_MAX)
-        hot = {key: draws * accesses / len(keys) for key, draws in drawn if draws >= least}
+        estimates = {key: draws * accesses / len(keys) - self.inspected[key] for key, draws in drawn}
+        hot = {key: each for key, each in estimates.items() if each >= least * accesses / len(keys)}
+        self.inspected.clear()
         self._samples.append(_Sample(trio.current_time(), *self.totals(), hot))
         self._headroom.append((trio.current_time(), max(self._store.disk.headroom_bytes, 0)))
 

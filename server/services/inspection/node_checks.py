@@ -13,6 +13,12 @@ ERROR_RATIO_MAX: Final = 0.01
 ERRORS_MIN: Final = 10
 # Clients provoke these to find out whether a script or a consumer group exists.
 EXPECTED_CODES: Final = ("NOSCRIPT", "BUSYGROUP")
+# The cluster causes these, whatever its clients send.
+CLUSTER_CODES: Final = (
+    "LOADING", "UNAVAILABLE", "WRITETIMEOUT", "READTIMEOUT", "CLUSTERDOWN", "MISCONF", "OVERLOADED", "BEHIND", "STALE",
+    "HTTP_503", "HTTP_504", "HTTP_507",
+)  # fmt: skip
+_OWN_ERRORS: Final = "the clients are not at fault: end the other problems, and this one follows within 5 minutes"
 # Counters are judged over this window, as by the alert rules.
 RECENT_MINUTES: Final = 5
 SHED_PER_SECOND_MAX: Final = 1
@@ -72,7 +78,8 @@ def errors(status: Any) -> Iterator[Finding]:
                 codes = ", ".join(f"{count:,} {code}" for code, count in found.most_common(3))
                 share = f"{ratio:.0%} of its requests with errors"
                 cause = f"node {node['node']} answered {share} in the last {window}: {codes}"
-                yield Finding(cause, advisory=part == "margins", node=node["node"])
+                is_own = 2 * sum(found[code] for code in CLUSTER_CODES) >= found.total()
+                yield Finding(cause, _OWN_ERRORS * is_own, advisory=part == "margins", node=node["node"])
                 break
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from everwrite.server.services.inspection import cluster_checks as cluster
 from everwrite.server.services.inspection import lag_checks as lag
 from everwrite.server.services.inspection import node_checks as node
+from everwrite.server.services.inspection import outages
 from everwrite.server.services.inspection.findings import START, Detector, Finding, bring_back, described
 
 __all__ = ["OPTIONAL_CHECKS", "PROBLEMS", "Alert", "Occurrence", "Problem", "find_problems", "problem_fields"]
@@ -80,6 +81,44 @@ _FREE: Final = "delete keys or other files on {node}, or enlarge the volume"
 _INDEX_ROOM: Final = "raise index_bytes on {node} and restart it, or drop indexes or documents"
 
 PROBLEMS: Final = (
+    # -- what clients cannot do; the status starts with these
+    Problem(
+        "stopped", "", outages.stopped,
+        "homed writes, ordered commands, regional keys, global levels or the configuration need an absent region",
+        "if the region is down, run `everwrite region take-over {region}`; or start it", critical=True, blocks=True,
+    ),
+    Problem(
+        "quorum", "", cluster.quorums, "a node reaches too few replicas for `LOCAL_QUORUM`", START,
+        (Alert(
+            "QuorumLost", "1m",
+            "everwrite_region_replicas_alive < ignoring (level) "
+            'everwrite_region_replicas_required{level="LOCAL_QUORUM"}',
+            f"{_AT} reaches too few nodes of its region for a quorum.",
+        ),), critical=True, blocks=True,
+    ),
+    Problem(
+        "no-leader", "", cluster.leaders, "partitions have no leader",
+        "an election takes seconds; if this lasts, restore the links between the region's nodes",
+        (Alert(
+            "NoLeader", "1m", "everwrite_partitions_without_leader > 0",
+            f"{_AT} has no leader for {{{{ $value }}}} partitions.",
+        ),), critical=True, blocks=True,
+    ),
+    Problem(
+        "disk-full", "disk", node.disk_full, "a node refuses writes for lack of space", _FREE,
+        (Alert(
+            "WritesRefused", "1m", "everwrite_read_only == 1",
+            f"{_AT} refuses writes: its disk or those of its replicas are full, or it is out of file descriptors.",
+        ),), critical=True,
+    ),
+    Problem(
+        "clock-ahead", "clock", node.clocks_ahead, "a node refuses writes because its clock is ahead",
+        "correct the system clock, and run `everwrite repair-clock` if it says so",
+        (Alert(
+            "ClockAhead", "1m", "everwrite_clock_refuses_writes == 1",
+            f"{_AT} refuses writes because its clock is ahead.",
+        ),), critical=True, in_cause=True,
+    ),
     # -- availability
     Problem(
         "node-down", "", cluster.nodes_down, "a node does not report",
@@ -96,29 +135,12 @@ PROBLEMS: Final = (
         f"remove that cause; if the node is catching up, {_WAIT}", (Alert("NotReady", "15m"),), blocks=True,
     ),
     Problem(
-        "quorum", "", cluster.quorums, "a node reaches too few replicas for `LOCAL_QUORUM`", START,
-        (Alert(
-            "QuorumLost", "1m",
-            "everwrite_region_replicas_alive < ignoring (level) "
-            'everwrite_region_replicas_required{level="LOCAL_QUORUM"}',
-            f"{_AT} reaches too few nodes of its region for a quorum.",
-        ),), critical=True, blocks=True,
-    ),
-    Problem(
         "margin", "margin", cluster.margins, "a failure has left a region, or the cluster, with a bare majority",
         f"{START}, and stop no other node until then", (Alert("MarginLost", "15m"),),
     ),
     Problem(
         "witness", "witness", cluster.witness, "a data node does not reach the witness, or its certificate expires",
         "start {name}, or restore its network. If it is gone for good, replace it", (Alert("WitnessLost", "15m"),),
-    ),
-    Problem(
-        "no-leader", "", cluster.leaders, "partitions have no leader",
-        "an election takes seconds; if this lasts, restore the links between the region's nodes",
-        (Alert(
-            "NoLeader", "1m", "everwrite_partitions_without_leader > 0",
-            f"{_AT} has no leader for {{{{ $value }}}} partitions.",
-        ),), critical=True, blocks=True,
     ),
     Problem(
         "region", "", cluster.regions, "a region is not healthy", f"remove that cause, and {_WAIT}",
@@ -164,14 +186,6 @@ PROBLEMS: Final = (
                 f"The clocks of {_AT} and a peer differ too much to replicate.",
             ),
         ),
-    ),
-    Problem(
-        "clock-ahead", "clock", node.clocks_ahead, "a node refuses writes because its clock is ahead",
-        "correct the system clock, and run `everwrite repair-clock` if it says so",
-        (Alert(
-            "ClockAhead", "1m", "everwrite_clock_refuses_writes == 1",
-            f"{_AT} refuses writes because its clock is ahead.",
-        ),), critical=True, in_cause=True,
     ),
     # -- data
     Problem(
@@ -237,18 +251,11 @@ PROBLEMS: Final = (
         blocks=True, in_cause=True,
     ),
     Problem(
-        "takeover", "takeover", described("takeovers"),
-        "a database is taken over or being moved, a former home has unreplicated writes, or no region serves some keys",
+        "takeover", "takeover", outages.takeovers,
+        "a region or database is taken over, a former home has unreplicated writes, or keys need an expelled region",
         "run the command that it names", (Alert("TakeoverPending", "6h"),), in_cause=True,
     ),
     # -- resources
-    Problem(
-        "disk-full", "disk", node.disk_full, "a node refuses writes for lack of space", _FREE,
-        (Alert(
-            "WritesRefused", "1m", "everwrite_read_only == 1",
-            f"{_AT} refuses writes: its disk or those of its replicas are full, or it is out of file descriptors.",
-        ),), critical=True,
-    ),
     Problem(
         "disk-space", "disk", node.disk_space,
         f"under {node.DISK_FREE_RATIO_MIN:.0%} and {node.DISK_FREE_BYTES_ENOUGH // 10**9} GB of a disk is free, it "
@@ -337,7 +344,7 @@ PROBLEMS: Final = (
         "errors", "errors", node.errors,
         f"over {node.ERROR_RATIO_MAX:.0%} of a node's replies, and at least {node.ERRORS_MIN}, were errors in the last "
         f"minute or {node.RECENT_MINUTES} minutes",
-        "fix the clients that get them; `INFO commandstats` counts the failed calls of each command",
+        "unless the cluster causes them, fix the clients; `INFO commandstats` counts the failed calls of each command",
         (Alert(
             "ClientErrors", "6m",
             f'(increase(everwrite_client_errors_total{{code!~"{"|".join(node.EXPECTED_CODES)}"}}{_RECENT}) >= '

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from everwrite.server.common.settings.version import RELEASE
+from everwrite.server.common.settings.global_config import WITNESS_NODE
+from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE
 from everwrite.server.replication.protocol.wire.messages import Basis
 from everwrite.server.services.inspection.cluster_status import NodeReport, refusal_of
 
@@ -14,7 +15,10 @@ __all__ = ["UpgradeStatus", "upgrade_status"]
 
 
 class NodeVersion(msgspec.Struct, frozen=True):
-    """The versions of a node, which is named as REGION/NODE. They are null if it does not report."""
+    """The versions of a node, which is named as REGION/NODE. They are null if it does not report.
+
+    The witness is REGION/@witness, and has no cluster version.
+    """
 
     node: str
     release: str | None
@@ -54,6 +58,13 @@ def upgrade_status(reports: Mapping[str, NodeReport | str]) -> UpgradeStatus:
                 obstacles.append(f"{name} runs release {report.release}: upgrade it")
             elif report.read_only:
                 obstacles.append(f"{name} cannot write to its disk: see `everwrite status`")
+    if witness := min((each.witness for each in answered if each.witness), key=lambda x: bool(x.error), default=None):
+        name, runs = f"{witness.region}/{WITNESS_NODE}", ".".join(witness.software.split(".")[:2])
+        nodes.append(NodeVersion(name, None if witness.error else runs, None))
+        if witness.error:
+            obstacles.append(f"the witness {witness.region} does not report ({witness.error}): start it, or remove it")
+        elif runs == str(PREVIOUS_RELEASE) != str(release):
+            obstacles.append(f"the witness {witness.region} runs release {runs}: upgrade it")
     if lowest.release == release:
         notice, obstacles = "", []
     elif highest.release == release:

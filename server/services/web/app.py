@@ -38,6 +38,7 @@ from everwrite.server.services.web.routes.plan_routes import plan_routes
 from everwrite.server.services.web.routes.region_routes import region_routes
 from everwrite.server.services.web.routes.repair_routes import repair_routes
 from everwrite.server.services.web.routes.ring_routes import ring_routes
+from everwrite.server.services.web.routes.takeover_routes import takeover_routes
 from everwrite.server.services.web.routes.upgrade_routes import upgrade_routes
 from everwrite.server.services.web.specs import describe
 from everwrite.server.services.web.transport.connection import FAILURE
@@ -79,9 +80,10 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         *repair_routes(node.repairs),
         *ring_routes(node.ring, node.multi_key_traffic, node.pin),
         *region_routes(node.regions, node.health, node.failing),
+        *takeover_routes(node),
         *home_routes(node.homes, node.mover, node.orders),
         *database_routes(node.standby),
-        *conflict_routes(node.policies, node.journal, node.configuration, lambda: node.frontend.key_map),
+        *conflict_routes(node),
         *config_routes(node.configuration, lambda *entry: node.access.audit.acted(*entry)),
         *plan_routes(node),
         *operation_routes(node),

@@ -60,6 +60,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
     ("GET", "/v1/keys/{}/why"): (b"EW.WHY", KEY),
     ("GET", "/v1/conflicts"): (b"EW.CONFLICTS",),
     ("GET", "/v1/conflicts/{}"): (b"EW.CONFLICTS",),
+    ("POST", "/v1/conflicts/{}/restore"): (b"EW.CONFLICTS",),  # its handler also checks the write
     ("GET", "/v1/regions/missed"): (b"EW.CONFLICTS",),
     ("GET", "/v1/changes"): (b"EW.CHANGES",),  # its handler also checks each key
     ("GET", "/metrics"): STATUS,
@@ -87,7 +88,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
         ("POST", f"/v1/{path}"): ADMIN
         for path in (
             "buckets", "config", "config/lead", "share", "homes", "repair", "ring/plan", "ring/apply", "ring/pin",
-            "homes/ordered",
+            "homes/ordered", "regions/take-over", "regions/hand-back",
             "regions/expel", "regions/drain", "regions/converged", "regions/fail", "regions/restore", "regions/plan",
             "databases/take-over", "databases/hand-back", "databases/discard", "upgrade/finalize", "plan",
             "operations/cancel",
@@ -97,7 +98,9 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
 
 _WITH_KEYS: Final = "/v1/keys", "/v1/batch", "/v1/changes"
 # The handlers of these and of `why` check the database of each key that they show. All other routes use database 0.
-_ANY_DATABASE: Final = frozenset({b"/v1/changes", b"/v1/cluster/key", b"/v1/cluster/hot-keys", b"/v1/cluster/big-keys"})
+_ANY_DATABASE: Final = frozenset(
+    {b"/v1/keys", b"/v1/changes", b"/v1/cluster/key", b"/v1/cluster/hot-keys", b"/v1/cluster/big-keys"}
+)
 
 # One header each: Chromium does not ask for a password if a header has several challenges.
 _CHALLENGES: Final = (b'Basic realm="Everwrite", charset="UTF-8"', b"Bearer")

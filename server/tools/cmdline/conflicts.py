@@ -5,24 +5,15 @@ from __future__ import annotations
 import base64
 import json
 import sys
-import time
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
 import click
 
-from everwrite.crdt.database_keys import (
-    database_number,
-    database_of,
-    database_prefix,
-    instance_id,
-    is_regional_id,
-    without_generation,
-)
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.tools.cmdline.support.expelled import expelled_options, recover
-from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, redis_client, tls_prefix
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option, refuse_options, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
@@ -179,7 +170,7 @@ def show_conflicts(
         loser, winner = each["loser"], each["winner"]
         rows.append(
             (
-                each["id"], _shown(each["key"]), each["rule"], _lost(each), _place(loser), shown_time(loser["at_ms"]),
+                each["id"], _key_of(each), each["rule"], _lost(each), _place(loser), shown_time(loser["at_ms"]),
                 f"{WHOLE_KEY_RULES.get(each['rule']) or _shown(winner['value'])} in {_place(winner)}",
             )
         )  # fmt: skip
@@ -230,75 +221,21 @@ def restore(
     # A value in a JSON document is overwritten, as is a key by a void write, so there the newest comes last.
     overwriting = sorted(filter(_overwrites, several), key=lambda found: found["id"])
     for found in [*(found for found in several if not _overwrites(found)), *overwriting]:
-        key = _bytes(found["key"])
         value = found["loser"]["value"]
-        path = f"/v1/keys/{quote(key, safe='')}"
-        replaces = found["rule"] in WHOLE_KEY_RULES
-        if found.get("other_region"):
-            raise ServerError(f"{address}: the key of {found['id']} belongs to another region: restore it there")
-        if found["value_left_out"] and (replaces or found["type"] == "string" or _is_json_path(found)):
-            raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
-        if database_of(key) or found.keys() & {"expiry_ms", "field_expiries_ms"} or _has_ttl(address, path):
-            _restore_in_database(address, found, replaces=replaces)
-            continue
-        if found["type"] != "string":
-            # Even without its content: the key may still have it, beside what shows.
-            content = json.dumps(found.get("content") or []).encode()
-            call_node(address, "PUT", f"{path}?type={quote(found['type'])}{'&replace=true' * replaces}", content)
-            result = f"has {_shown(value)} again" if _is_json_path(found) else f"is a {found['type']}"
-            echo_line(f"{_shown(found['key'])} {result}")
-            continue
-        call_node(address, "DELETE" if value is None else "PUT", path, None if value is None else _bytes(value))
-        echo_line(f"{_shown(found['key'])} is {'deleted' if value is None else _shown(value)}")
-
-
-def _has_ttl(address: str, path: str) -> bool:
-    try:
-        return call_node(address, "GET", f"{path}/ttl")["ttl_ms"] is not None
-    except ServerError as error:
-        if error.code != "not_found":
-            raise
-        return False
-
-
-def _restored_expiry(conflict: Any, current_ms: int) -> int:
-    """The key's expiry time after a restore, or 0. `current_ms` is the reply to PEXPIRETIME."""
-    own_ms: int = conflict.get("expiry_ms", 0)
-    if conflict["rule"] in VOID_RULES or current_ms == -2:
-        return own_ms
-    is_whole = conflict["type"] == "string" or conflict["rule"] in ("replace", "type")
-    # A loser that has no TTL may have got one by a later command, which the journal does not see.
-    return own_ms if is_whole and own_ms else max(current_ms, 0)
-
-
-def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None:
-    """Restore a key through the node's Redis port, because HTTP serves only database 0, and no expiry times."""
-    import msgspec
-
-    stored, value = _bytes(conflict["key"]), conflict["loser"]["value"]
-    database, node = database_of(stored), call_node(address, "GET", "/v1/status")
-    number, key = database_number(database), stored[len(database_prefix(database)) :]
-    if is_regional_id(database) and without_generation(database) != instance_id(number, node["region"]):
-        raise ServerError(f"{address}: {conflict['id']} is in another region's instance of database {number}")
-    redis = f"{address.removeprefix('https://').rpartition(':')[0]}:{node['ports']['redis']}"
-    with redis_client(redis, number, tls=bool(tls_prefix(address))) as client:
-        expiry_ms = _restored_expiry(conflict, client.execute("PEXPIRETIME", key))
-        if 0 < expiry_ms <= time.time() * 1000:
-            echo_line(f"{_shown_bytes(key)} is left as it is: the value of {conflict['id']} has expired")
-            return
-        if conflict["type"] != "string":
-            content = msgspec.msgpack.encode([[*map(_bytes, element)] for element in conflict.get("content") or []])
-            if not client.execute("EW.REINSTATE", key, conflict["type"], content, *["REPLACE"] * replaces):
-                raise ServerError(f"{address}: the value of {conflict['id']} was too large to be kept")
-            if expiry_ms:
-                client.execute("PEXPIREAT", key, expiry_ms)
-            for field, at_ms in conflict.get("field_expiries_ms", ()):
-                client.execute("HPEXPIREAT", key, at_ms, "FIELDS", 1, _bytes(field))
-        elif value is None:
-            client.execute("DEL", key)
+        if not call_node(address, "POST", f"/v1/conflicts/{found['id']}/restore")["restored"]:
+            result = f"is left as it is: the value of {found['id']} has expired"
+        elif _is_json_path(found):
+            result = f"has {_shown(value)} again"
+        elif found["type"] != "string":
+            result = f"is a {found['type']}"
         else:
-            client.execute("SET", key, _bytes(value), *(("PXAT", expiry_ms) if expiry_ms else ()))
-    echo_line(f"{_shown_bytes(key)} in database {number} is restored")
+            result = f"is {'deleted' if value is None else _shown(value)}"
+        echo_line(f"{_key_of(found)} {result}")
+
+
+def _key_of(conflict: Any) -> str:
+    number = conflict.get("database")
+    return _shown(conflict.get("name", conflict["key"])) + f" in database {number}" * bool(number)
 
 
 def _overwrites(conflict: Any) -> bool:
@@ -333,7 +270,7 @@ def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, ou
     rows = [("key", "shows", "would show")]
     for each in _find(address, prefix=prefix, rule="lww", limit=limit):
         whole = call_node(address, "GET", f"/v1/conflicts/{each['id']}")
-        rows.append((_shown(whole["key"]), _shown(whole["winner"]["value"]), _otherwise(whole, name, resolver)))
+        rows.append((_key_of(whole), _shown(whole["winner"]["value"]), _otherwise(whole, name, resolver)))
     if output == "json":
         click.echo(json.dumps([dict(zip(rows[0], row, strict=True)) for row in rows[1:]], indent=2))
     else:

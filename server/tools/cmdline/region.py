@@ -1,4 +1,4 @@
-"""`everwrite region`: drain, fail, restore and expel regions, and verify that they have converged."""
+"""`everwrite region`: drain, fail, take over, restore and expel regions, and verify that they have converged."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from typing import Any
 import click
 
 from everwrite.errors import ServerError, UnreachableError
-from everwrite.server.tools.cmdline.support.node_api import await_order, call_node, node_option, poll_task
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, poll_task
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
     approve,
+    confirm,
     dry_run_option,
     preview,
     yes_option,
@@ -25,6 +26,8 @@ from everwrite.util.quantities import plural
 __all__ = ["region"]
 
 QUIET_SECONDS = 10.0  # before a verification shows its progress
+PATIENCE_SECONDS = 3600.0  # for a step that waits for a region to catch up
+RETRY_SECONDS = 1.0
 
 
 @click.group()
@@ -128,20 +131,98 @@ def fail(name: str, reason: str, address: str, output: str, force: bool, dry_run
         echo_line(f"{name} counts as unhealthy until `everwrite region restore {name}`")
 
 
+@region.command("take-over")
+@click.argument("name", metavar="REGION")
+@node_option
+@output_option
+@click.option("--force", is_flag=True, help="Do not wait for its writes that only a third region has.")
+@dry_run_option
+@yes_option
+def take_over(name: str, address: str, output: str, force: bool, dry_run: bool, yes: bool) -> None:
+    """Resume elsewhere all that has stopped with a lost region.
+
+    It declares REGION failed, moves its homes, lets another region lead the configuration, and serves its regional keys
+    under unused database numbers. Take over only a region that is down: one that is cut off may go on writing.
+    `everwrite region restore` undoes it.
+    """
+    status = call_node(address, "GET", "/v1/cluster")
+    if not (outage := _outage(status, name)):
+        lost = ", ".join(each["region"] for each in status.get("outages", ())) or "none"
+        raise ServerError(f"{address}: {name} is not a region that is down or expelled; those are: {lost}")
+    declares = any(each["region"] == name and not each["declared"] for each in status["regions"])
+    plan = [f"declare {name} failed"] * declares + [step["text"] for step in outage["steps"]]
+    _show_steps(plan, output)
+    if not dry_run:
+        confirm(yes=yes or not outage["steps"])
+        if declares:
+            body = {"region": name, "by": _user(), "reason": "it is taken over", "force": True}
+            call_node(address, "POST", "/v1/regions/fail", json.dumps(body).encode())
+        _run_steps(address, "take-over", name, force=force)
+    if output == "json":
+        click.echo(json.dumps(outage | {"dry_run": dry_run}, indent=2))
+    elif dry_run:
+        click.echo(DRY_RUN_NOTE)
+    elif not outage["expelled"]:
+        echo_line(f"{name} is taken over. When it is back, run `everwrite region restore {name}`")
+    if outage["unrecoverable"]:
+        raise ServerError(f"no running region may take over {'; '.join(outage['unrecoverable'])}")
+
+
+def _outage(status: Any, name: str) -> Any:
+    return next((each for each in status.get("outages", ()) if each["region"] == name), None)
+
+
+def _show_steps(texts: list[str], output: str) -> None:
+    for text in texts:
+        echo_line(f"plan: {text}", err=output == "json")
+
+
+def _run_steps(address: str, action: str, name: str, *, force: bool) -> None:
+    """Have the node carry out a plan, step by step. A step that is unavailable has changed nothing, and is retried."""
+    body, deadline = json.dumps({"region": name, "force": force}).encode(), time.monotonic() + PATIENCE_SECONDS
+    shown = ""
+    with _when_cut_short("the plan is unfinished: repeat the command"):
+        while True:
+            try:
+                if not (done := call_node(address, "POST", f"/v1/regions/{action}", body)["done"]):
+                    return
+                line = f"done: {done}"
+            except ServerError as error:
+                if error.code != "too_few_replicas":
+                    raise
+                line = f"waiting: {error}"
+            if line != shown:
+                echo_line(line, err=True)
+            if line == shown or line.startswith("waiting"):
+                if time.monotonic() > deadline:
+                    raise ServerError(f"{address}: the plan is stuck: see `everwrite status`, and repeat the command")
+                time.sleep(RETRY_SECONDS)
+            shown = line
+
+
 @region.command()
 @click.argument("name", metavar="REGION")
 @node_option
 @output_option
-@click.option("--force", is_flag=True, help="Skip unreachable and lagging nodes.")
+@click.option("--force", is_flag=True, help="Skip unreachable and lagging nodes, and clients of taken-over databases.")
 @dry_run_option
 def restore(name: str, address: str, output: str, force: bool, dry_run: bool) -> None:
-    """Return a drained or failed region to service."""
+    """Return a drained, failed or taken-over region to service.
+
+    It gets back the homes and regional keys that `everwrite region take-over` has moved, without losing a write,
+    once it has caught up.
+    """
+    steps = call_node(address, "GET", "/v1/cluster").get("taken_regions", {}).get(name)
+    _show_steps(steps or [], output)
     if dry_run:
         _tell_plan(address, output, {"action": "restore", "region": name}, force=force)
         return
     approve(address, {"restore": {"region": name}})
     body = json.dumps({"region": name, "force": force}).encode()
-    _tell(regions := call_node(address, "POST", "/v1/regions/restore", body), output)
+    regions = call_node(address, "POST", "/v1/regions/restore", body)
+    if steps is not None:
+        _run_steps(address, "hand-back", name, force=force)
+    _tell(regions, output)
     for each in regions:
         for warning in each.get("warnings", ()):
             echo_line(f"warning: {warning}", err=True)
@@ -183,24 +264,10 @@ def expel(name: str, address: str, output: str, force: bool, dry_run: bool, yes:
         f"unless {name} was drained, an expulsion loses its rights in bounded counters: delete a counter that keeps "
         "answering NORIGHTS, and create it again with its remaining stock"
     )
-    for line in [rights, *_unserved_instances(address, name)]:
+    for line in rights, f"`everwrite region take-over {name}` moves any homes and regional keys that it has":
         echo_line(line, err=output == "json")
     if dry_run and output != "json":
         click.echo(DRY_RUN_NOTE)
-
-
-def _unserved_instances(address: str, gone: str) -> list[str]:
-    """The instances of regional databases that no client can select without the region `gone`, with the remedy."""
-    try:
-        instances = await_order(address, "GET", "/v1/databases")
-    except (ServerError, UnreachableError) as error:
-        return [f"regional databases were not checked: {error}", "run this command again to check them"]
-    return [
-        f"without {gone}, no region serves database {each['database']} of {each['region']}: "
-        f"`everwrite database take-over {each['database']} {each['region']} --as NUMBER`"
-        for each in instances
-        if each["region"] and each["served_by"] == gone
-    ]
 
 
 @region.command()
@@ -259,28 +326,6 @@ def _tell(regions: Any, output: str) -> None:
         for node in each["nodes"]
     ]
     click.echo(columns(rows))
-    for line in _left_behind(regions):
-        echo_line(line)
-
-
-def _left_behind(regions: Any) -> list[str]:
-    """What nobody writes any more, since it was to be written in a region that was expelled, and how to mend it."""
-    lines = []
-    for gone in [each["region"] for each in regions if {node["state"] for node in each["nodes"]} == {"expelled"}]:
-        for each in regions:
-            if each["drained_to"] == gone:
-                name = each["region"]
-                lines.append(f"{name} is drained to {gone}, which is gone: `everwrite region restore {name}`")
-            if each["region"] == gone:
-                lines += [
-                    f"{name} is written in {gone}, which is gone: `everwrite home move {_home_argument(name)} REGION`"
-                    for name in each["homes"]
-                ]
-    return lines
-
-
-def _home_argument(name: str) -> str:
-    return f"--{name}" if name.startswith("database ") else f"'{name}'"
 
 
 def _user() -> str:

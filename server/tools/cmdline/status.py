@@ -45,9 +45,9 @@ YEAR_SECONDS: Final = 365 * 86_400
 def status(
     ctx: click.Context, address: str, output: str, wait: int | None, ignore: tuple[str, ...], strict: bool, watch: bool
 ) -> None:
-    """Show every region and node of the cluster, and its problems.
+    """Show the cluster's problems, and every region and node.
 
-    Each problem names its cause and the next step.
+    It starts with what is stopped. Each problem names its cause and the next step.
     """
     if watch and (wait is not None or output == "json"):
         raise click.UsageError("--watch prints text until it is interrupted: use it without --wait and --output json")
@@ -137,6 +137,9 @@ def _show(found: Any) -> None:
         "store",
     )
     rows = [_node_row(node, members.get((node["region"], node["node"]), {}).get("store")) for node in nodes]
+    for problem in found["problems"] or ["no problems"]:
+        echo_line(problem)
+    click.echo()
     echo_line(f"cluster {found['cluster']}, as seen by {found['node']}")
     click.echo(f"\n{columns(regions)}\n\n{columns([header, *rows])}\n")
     if witness := found.get("witness"):
@@ -167,8 +170,6 @@ def _show(found: Any) -> None:
         echo_line(f"operation {each['id']} ({each['subject']}): {each['phase']}")
     if notice := found.get("upgrade", {}).get("notice"):
         echo_line(notice)
-    for problem in found["problems"] or ["no problems"]:
-        echo_line(problem)
 
 
 def _retention_lines(nodes: list[Any]) -> Iterator[str]:

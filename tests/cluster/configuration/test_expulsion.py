@@ -68,9 +68,7 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
         )
         lab.heal()
         eventually(lambda: "expelled" in region(lab, "expel", THIRD, check=False), what="it is expelled")
-        assert f"cart: is written in {THIRD}, which is gone: `everwrite home move 'cart:' REGION`" in region(
-            lab, "list"
-        )
+        assert f"plan: make {FIRST} the home of cart:" in region(lab, "take-over", THIRD, "--dry-run")
         eventually(lambda: clients[0].get("last") == b"words", what="the first region has it, too")
         eventually(lambda: collecting(lab, FIRST) and collecting(lab, SECOND), what="nobody waits for it")
 

@@ -55,7 +55,7 @@ def test_its_stand_in_can_be_drained(lab):
 
 def test_the_status_reports_its_keys(lab):
     status = json.loads(http_get(lab.port("eu-west", "http"), "/v1/cluster")[1])
-    found = re.findall(r"`everwrite database take-over (\d+) apac", str(status["problems"]))
+    found = re.findall(r"regional keys in database (\d+) of apac", str(status["problems"]))
     assert sorted(found) == [*"01234"]
 
 

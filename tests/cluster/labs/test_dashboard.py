@@ -1,12 +1,13 @@
 """The dashboard of a lab, in a browser."""
 
 import re
+import time
 from contextlib import ExitStack
 
 import pytest
 
 from tests.cluster.consistency.test_regional_prefixes import make_regional
-from tests.cluster.processes import REGIONS, Lab, everwrite, running_lab
+from tests.cluster.processes import REGIONS, Lab, client, everwrite, running_lab
 from tests.support import eventually
 from tests.support.browser import browser_page, expect
 from tests.support.ports import free_base
@@ -113,7 +114,7 @@ def test_conflicts_are_compared_and_restored(tmp_path):
             page.locator("#conflict-list").get_by_role("link", name=name).click()
             expect(page.locator("#conflict-detail .bad .value")).to_contain_text(discarded)
             expect(page.locator("#conflict-detail h2")).to_contain_text(name)
-            with page.expect_response(lambda response: response.request.method == "PUT"):
+            with page.expect_response(lambda response: response.request.method == "POST"):
                 press(page, "Restore this write")
             eventually(lambda restored=restored: all(map(restored, clients)))
         assert page.locator("main img").count() == 0
@@ -123,6 +124,62 @@ def test_conflicts_are_compared_and_restored(tmp_path):
         expect(page.locator("#conflict-list code")).to_have_text([re.compile(r"^c:\\xff")])
         us.execute_command("ACL", "SETUSER", "default", "-ew.why")
         expect(page.locator("#conflict-detail .failure")).to_contain_text("no permissions")
+
+
+def test_conflicts_of_each_type_are_readable_and_restored_in_any_database(tmp_path):
+    races = {
+        "hash": ("SET {} lost", "HSET {} field kept", "fieldkept", "lost"),
+        "list": ("RPUSH {} a b", "SET {} kept", "kept", "A listab"),
+        "zset": ("ZADD {} 1.5 m", "SET {} kept", "kept", "A sorted setm1.5"),
+        "stream": ("XADD {} 1-2 f v", "SET {} kept", "kept", "A stream1-2fv"),
+        "json": ('JSON.SET {} $ "lost"', 'JSON.SET {} $ {{"kept":1}}', '{\n  "kept": 1\n}', 'JSON at $"lost"'),
+    }
+    with running_lab(tmp_path, regions=2) as lab, browser_page() as page, ExitStack() as stack:
+        everwrite("config", "set", "replication.ordering=local", f"--node={address(lab)}", cwd=lab.folder)
+        us, eu = (stack.enter_context(client(lab.port(region), db=3)) for region in lab.regions)
+        eventually(lambda: us.set("connected", "") and us.wait(1, 1000) == 1)
+        lab.control("cut", *lab.regions)
+        for at, region in enumerate((us, eu)):
+            for name, race in races.items():
+                region.execute_command(*race[at].format(f"c:{name}").split())
+            time.sleep(0.01)
+        lab.heal()
+        page.on("dialog", lambda dialog: dialog.accept())
+        page.goto(address(lab) + "#conflicts")
+        page.get_by_label("Key prefix").fill("c:")
+        press(page, "Filter")
+        expect(page.locator("#conflict-list code")).to_have_count(len(races))
+        for name, (*_, kept, discarded) in races.items():
+            page.locator("#conflict-list").get_by_role("link", name=f"c:{name}").click()
+            expect(page.locator("#conflict-detail h2")).to_have_text(f"c:{name}database 3")
+            expect(page.locator("#conflict-detail .good .value")).to_contain_text(kept)
+            expect(page.locator("#conflict-detail .bad .value")).to_have_text(discarded)
+            page.screenshot(path=tmp_path / f"conflict-{name}.png")
+            with page.expect_response(lambda response: response.request.method == "POST" and response.ok):
+                press(page, "Restore this write")
+        eventually(lambda: (eu.type("c:stream"), eu.type("c:hash")) == (b"stream", b"string"))
+        assert (us.lrange("c:list", 0, -1), us.zscore("c:zset", "m")) == ([b"a", b"b"], 1.5)
+
+
+def test_a_phone_shows_homes_first_and_whole_events_and_buttons_keep_the_focus(tmp_path):
+    with running_lab(tmp_path) as lab, browser_page(viewport={"width": 360, "height": 740}) as page:
+        for command in (["preset", "apply", "celery"], ["home", "move", "orders:", "apac"]):
+            everwrite(*command, f"--node={address(lab)}", cwd=lab.folder)
+        page.goto(address(lab) + "#ownership")
+        expect(page.locator("#owners td:first-child").nth(0)).to_have_text("ordered commands")
+        expect(page.locator("#owners td:first-child").nth(1)).to_have_text("orders:")
+        expect(page.locator("#owners tr").last).to_be_in_viewport()
+        page.screenshot(path=tmp_path / "ownership.png")
+
+        page.goto(address(lab))
+        page.get_by_role("button", name="Cut link").focus()
+        for following in ("Heal link", "Cut link"):
+            page.keyboard.press("Enter")
+            expect(page.get_by_role("button", name=following)).to_be_enabled()
+            expect(page.get_by_role("button", name=following)).to_be_focused()
+        expect(page.locator("#events")).to_contain_text("configuration version")
+        assert page.locator("#events .scroll").evaluate("each => each.scrollWidth <= each.clientWidth")
+        page.locator("#events").screenshot(path=tmp_path / "events.png")
 
 
 def test_lab_controls_need_the_admin_right(tmp_path):

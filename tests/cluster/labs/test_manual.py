@@ -50,6 +50,16 @@ def test_the_pages_work_as_written(tmp_path):
                     assert set(near.keys()) == KEYS
                     near.flushall()
                     eventually(lambda: not far.exists("cart:7"))
+                if "region take-over" in command:
+                    far.rpush("celery", "stranded")
+                    assert far.wait(2, 20_000) == 2
+                    lab.control("kill", "apac")
+                    terminal.follow("everwrite status", "stopped for ... region take-over apac...")
+                if "region restore" in command:
+                    with client(lab.port("us-east"), db=15) as worker:
+                        assert worker.lpop("celery") == b"stranded"
+                    lab.control("start", "apac")
+                    terminal.follow("everwrite status", "... run `everwrite region restore apac`...")
                 terminal.follow(command, expected)
         assert set(fallback.keys()) == KEYS
         assert fallback.lrange("celery", 0, -1) == [b"task"]

@@ -3,7 +3,7 @@
 import re
 
 from everwrite.server.services.inspection.problems import PROBLEMS
-from tests.cluster.problems import test_nodes, test_refusals, test_regions, test_replication
+from tests.cluster.problems import test_nodes, test_outages, test_refusals, test_regions, test_replication
 from tests.support import ROOT
 
 RELEASED_ALERTS = (
@@ -14,7 +14,7 @@ RELEASED_ALERTS = (
 
 
 def test_each_problem_has_a_test_that_provokes_and_clears_it():
-    modules = test_nodes, test_refusals, test_regions, test_replication
+    modules = test_nodes, test_outages, test_refusals, test_regions, test_replication
     tests = [each for module in modules for each in vars(module).values()]
     assert {name for test in tests for name in getattr(test, "clears", ())} == {each.name for each in PROBLEMS}
 

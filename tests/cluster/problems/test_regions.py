@@ -166,7 +166,7 @@ def test_a_home_without_a_successor(site):
     site.build(*REGIONS).must("home", "move", "jobs:", "ap", "--failover=automatic")
     for region in ("eu", "us"):
         site.must("region", "drain", region, "--to=ap")
-    site.solve("failover", "cannot fail over", REGION="eu")
+    site.solve("failover", "cannot fail over")
 
 
 @pytest.mark.soak

@@ -315,11 +315,11 @@ def test_a_rule_that_waits_for_a_region_is_listed_and_cancelled(lab):
     assert "buckets" not in tool(lab, OUTSIDE, "config", "get")
 
 
-def test_expel_can_be_repeated_for_its_list_of_databases(lab):
+def test_expel_can_be_repeated(lab):
     tool(lab, OUTSIDE, "config", "set", "databases.1.scope=regional")
     lab.control("kill", SECOND)
     for _ in range(2):
-        assert f"no region serves database 1 of {SECOND}" in tool(lab, OUTSIDE, "region", "expel", SECOND, "--force")
+        assert f"region take-over {SECOND}" in tool(lab, OUTSIDE, "region", "expel", SECOND, "--force")
 
 
 def test_undeclared_keys_stay_out_of_an_excluded_region(lab):

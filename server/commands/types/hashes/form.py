@@ -75,6 +75,9 @@ class HashForm(Form[Hash]):
         found = zip(page.fields, reader.look_up(b"HMGET", [*page.fields]), strict=True)
         return self.parse(reader, [word for pair in found if pair[1] is not None for word in pair]) or Hash({})
 
+    def element_row(self, name: bytes, value: bytes) -> tuple[bytes, ...]:
+        return name, value
+
     async def page(self, reader: PageReader, position: bytes) -> Page:
         cursor, flat = await reader.run(b"HSCAN", None, position or b"0", b"COUNT", PAGE_ROWS)
         fields = as_map(flat)

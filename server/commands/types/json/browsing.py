@@ -47,11 +47,10 @@ def browse(reader: PageReader, position: bytes) -> Page:
         else:
             text = node.text or b""
             page = text_page(text[start : start + PAGE_BYTES], start, len(text), lambda at: _position(path, at))
-            return replace(page, facts=[*facts, *page.facts], is_escaped=True)
+            return replace(page, facts=[*facts, *page.facts])
         shown = [*zip(steps, children[:PAGE_ROWS], strict=False)]
         return Page(
             facts=facts,
-            is_escaped=True,
             columns=("Index" if node.type == "array" else "Member", "Value"),
             rows=[(msgspec.json.encode(step), _summary(document, child)) for step, child in shown],
             links=[_position([*path, step], None) if _opens(child) else None for step, child in shown],

@@ -44,7 +44,7 @@ class JsonForm(Form[Document]):
         return browse(reader, position)
 
     def layout(self, value: bytes) -> Page:
-        return Page(lines=msgspec.json.format(value, indent=2).split(b"\n"), is_escaped=True)
+        return Page(lines=msgspec.json.format(value, indent=2).split(b"\n"))
 
     def footprint(self, value: Document) -> int:
         return sum(16 + len(token[0]) for token in _TOKEN.finditer(value.text) if not token[0].endswith(b":"))

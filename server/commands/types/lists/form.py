@@ -54,6 +54,9 @@ class ListForm(Form[List]):
     def read_state(self, key: bytes, ask: Ask) -> None:
         """The target does not know the positions."""
 
+    def element_row(self, name: bytes, value: bytes) -> tuple[bytes, ...]:
+        return (value,)
+
     async def page(self, reader: PageReader, position: bytes) -> Page:
         start = offset_of(position)
         items = await reader.run(b"LRANGE", None, start, start + PAGE_ROWS)

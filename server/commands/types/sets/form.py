@@ -50,6 +50,9 @@ class SetForm(Form[Set]):
         found = zip(page.members, reader.look_up(b"SMISMEMBER", page.members), strict=True)
         return Set([name for name, exists in found if exists])
 
+    def element_row(self, name: bytes, value: bytes) -> tuple[bytes, ...]:
+        return (name,)
+
     async def page(self, reader: PageReader, position: bytes) -> Page:
         cursor, members = await reader.run(b"SSCAN", None, position or b"0", b"COUNT", PAGE_ROWS)
         return Page(columns=("Member",), rows=[(each,) for each in members], next=None if cursor == b"0" else cursor)

@@ -52,6 +52,9 @@ class SortedSetForm(Form[SortedSet]):
         found = zip(page.scores, reader.look_up(b"ZMSCORE", [*page.scores]), strict=True)
         return SortedSet({name: float(score) for name, score in found if score is not None})
 
+    def element_row(self, name: bytes, value: bytes) -> tuple[bytes, ...]:
+        return name, value
+
     async def page(self, reader: PageReader, position: bytes) -> Page:
         start = offset_of(position)
         scores = as_map(await reader.run(b"ZRANGE", None, start, start + PAGE_ROWS, b"WITHSCORES"))

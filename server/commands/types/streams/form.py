@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from everwrite.crdt.tokens import read_varint
 from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.commands.rdb.key_reader import KeyReader, Words, as_map
 from everwrite.server.commands.rdb.values import (
@@ -110,6 +111,16 @@ class StreamForm(Form[Stream]):
     def paired(self, source: KeyReader, target: KeyReader) -> Iterator[tuple[Stream, Stream]]:
         yield from zip_longest(self.pages(source), self.pages(target), fillvalue=Stream([], (0, 0), (0, 0), 0, []))
         yield _read_stream(source, []), _read_stream(target, [])
+
+    def element_row(self, name: bytes, value: bytes) -> tuple[bytes, ...]:
+        if name[0] != 1:  # no entry; see docs/internals/formats/stream.md
+            return ()
+        row, at = [b"%d-%d" % (int.from_bytes(name[1:9]), int.from_bytes(name[9:17]))], read_varint(value, 0)[1]
+        while at < len(value):
+            size, at = read_varint(value, at)
+            row.append(value[at : at + size])
+            at += size
+        return tuple(row)
 
     async def page(self, reader: PageReader, position: bytes) -> Page:
         entries = await reader.run(b"XRANGE", None, position or b"-", b"+", b"COUNT", PAGE_ROWS + 1)

@@ -16,7 +16,8 @@ export async function request(path, { timeoutMs = TIMEOUT_MS, ...options } = {})
   const url = new URL(path, location.origin + location.pathname);
   let response, text;
   try {
-    response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(timeoutMs), ...options });
+    const headers = { "X-Everwrite-Dashboard": "1" }; // keeps its listings out of the slow log
+    response = await fetch(url, { cache: "no-store", headers, signal: AbortSignal.timeout(timeoutMs), ...options });
     text = await response.text();
   } catch {
     throw new ApiError(0, "The node does not answer.");

@@ -5,11 +5,10 @@ import { fromJson, label, parse, preview, toUrl } from "./bytes.js";
 import { byId, empty, facts, failure, h, onAction, pill, render, toast } from "./dom.js";
 import { author, count, time } from "./format.js";
 import {
-  absent, agreement, elementList, fetchReplicas, keyLink, margin, shownValue, summary, typeName,
+  absent, agreement, elementList, fetchReplicas, firstPage, keyLink, margin, shownValue, summary, typeName,
 } from "./replicas.js";
 
 const LIMIT = 100;
-const ELEMENTS_SHOWN = 20;
 
 let prefix = "";
 let listed = null; // the newest conflicts, or an Error
@@ -28,26 +27,34 @@ function renderList() {
   render(byId("conflict-list"), listed instanceof Error ? failure(listed) : [
     h("ul", { class: "list" }, listed.map((conflict) => h("li", {},
       h("a", { href: `#conflicts?id=${conflict.id}`, "aria-current": conflict.id === selected?.id && "true" },
-        h("code", {}, preview(conflict.key, 200)),
+        h("span", {}, keyName(conflict, 200)),
         h("small", {}, time(conflict.loser.at_ms), ` \u00b7 ${author(conflict.loser)} lost `, lostValue(conflict)))))),
     listed.length === 0 && empty("No conflicts. One appears when two regions write the same key concurrently."),
     listed.length === LIMIT && empty(`The newest ${LIMIT}. Filter by prefix to see others.`),
   ]);
 }
 
-function discarded({ type, content, loser, value_left_out: leftOut }) {
+const keyName = ({ name, database }, limit) =>
+  [h("code", {}, preview(name, limit, label)), database > 0 && h("small", {}, `database ${database}`)];
+
+function discarded({ type, rows, row_count: total, path, loser, value_left_out: leftOut }) {
   if (leftOut) return absent(`A ${typeName(type)} that was too large for the journal`);
   if (type === "string") return loser.value ? shownValue(loser.value) : absent("Deleted");
-  const elements = content.slice(0, ELEMENTS_SHOWN).map((parts) => parts.filter((part) => part.text !== ""));
-  return h("div", { class: "value" }, h("small", {}, `A ${typeName(type)}`), elementList(elements),
-    content.length > ELEMENTS_SHOWN && h("small", {}, `and ${count(content.length - ELEMENTS_SHOWN)} more`));
+  return h("div", { class: "value" }, h("small", {}, path ? `JSON at ${path}` : `A ${typeName(type)}`), elementList(rows),
+    total > rows.length && h("small", {}, `and ${count(total - rows.length)} more`));
 }
 
-function kept({ rule, winner }) {
-  if (winner.value) return shownValue(winner.value);
+/** The journal has only a winning string, or a winning scalar of a document. For others, `replica` stands in. */
+function kept({ rule, type, winner }, replica) {
+  const isAbbreviated = type === "json" && ["{...}", "[...]"].includes(winner.value?.text);
+  const isKnown = winner.value && (rule === "lww" ? !isAbbreviated : winner.value.text !== "");
+  if (isKnown) return shownValue(winner.value);
+  if (replica && replica.type !== "none") {
+    return [h("small", {}, `The ${typeName(replica.type)} as it is now in ${replica.region}`), firstPage(replica)];
+  }
   if (isVoid(rule)) return absent("The new leader's history");
   const shown = { type: "A value of another type", expiry: "Expired", replace: "The newer replacement" };
-  return absent(shown[rule] ?? "Deleted, or too large to keep");
+  return absent(shown[rule] ?? (isAbbreviated ? "An object or array" : "Deleted, or too large to keep"));
 }
 
 function reason({ rule, winner, loser }) {
@@ -66,11 +73,7 @@ function reason({ rule, winner, loser }) {
 function obstacle(conflict) {
   const gone = conflict.type === "string" || isWholeKey(conflict.rule);
   if (gone && conflict.value_left_out) return "The discarded value was not kept.";
-  if (conflict.key.text?.startsWith("\0ew.db\0")) return "HTTP serves only database 0: use everwrite conflicts restore.";
-  if (conflict.expiry_ms || conflict.field_expiries_ms) return "The value has a TTL: use everwrite conflicts restore.";
-  // Browsers remove these path segments, even when they are percent-encoded.
-  const dots = [".", ".."].includes(conflict.key.text);
-  return dots ? "A browser cannot address this key: use everwrite conflicts restore." : null;
+  return conflict.other_region ? "The key belongs to another region: restore it there." : null;
 }
 
 const side = (tone, title, write, ...content) => h("article", { class: `replica ${tone}` },
@@ -85,10 +88,10 @@ function renderDetail() {
   }
   const blocked = obstacle(conflict);
   render(byId("conflict-detail"),
-    h("h2", {}, h("a", { href: keyLink(fromJson(conflict.key)) }, h("code", {}, preview(conflict.key)))),
+    h("h2", {}, h("a", { href: keyLink(fromJson(conflict.name), conflict.database) }, keyName(conflict))),
     h("p", {}, reason(conflict)),
     h("div", { class: "replicas" },
-      side("good", "kept", conflict.winner, kept(conflict)),
+      side("good", "kept", conflict.winner, kept(conflict, replicas?.find((each) => !each.error))),
       side("bad", "discarded", conflict.loser, discarded(conflict),
         h("button", { class: "primary", "data-action": "restore", disabled: blocked !== null }, "Restore this write"),
         blocked && h("small", {}, blocked))),
@@ -97,23 +100,12 @@ function renderDetail() {
     replicas && facts(replicas.map((each) => [each.region, each.error ?? h("code", {}, summary(each, 200))])));
 }
 
-/** Writes the loser again, with the same requests as `everwrite conflicts restore`. */
 async function restore() {
-  const { conflict } = selected;
-  const key = fromJson(conflict.key);
-  if (!confirm(`Replace the current value of "${label(key).slice(0, 200)}" in all regions?`)) return;
-  const [path, value] = [`v1/keys/${toUrl(key)}`, conflict.loser.value];
+  const { id, name } = selected.conflict;
+  if (!confirm(`Replace the current value of "${preview(name, 200, label)}" in all regions?`)) return;
   try {
-    const current = await request(`${path}/ttl`).catch((error) => (error.status === 404 ? {} : Promise.reject(error)));
-    if (current.ttl_ms) throw new Error("the key has a TTL, so use everwrite conflicts restore.");
-    if (conflict.type !== "string") {
-      const body = JSON.stringify(conflict.content ?? []);
-      const query = `type=${encodeURIComponent(conflict.type)}${isWholeKey(conflict.rule) ? "&replace=true" : ""}`;
-      await request(`${path}?${query}`, { method: "PUT", body });
-    } else {
-      await request(path, value ? { method: "PUT", body: fromJson(value) } : { method: "DELETE" });
-    }
-    toast("Restored as a new write.");
+    const { restored } = await request(`v1/conflicts/${id}/restore`, { method: "POST" });
+    toast(restored ? "Restored as a new write." : "The discarded value has expired, so nothing was changed.");
   } catch (error) {
     toast(`The restore failed: ${error.message}`, "bad");
   }
@@ -135,7 +127,8 @@ async function refreshDetail() {
   try {
     current.conflict ??= await request(`v1/conflicts/${encodeURIComponent(current.id)}`);
     renderDetail();
-    current.replicas = await fetchReplicas(fromJson(current.conflict.key));
+    const { name, database, other_region: isElsewhere } = current.conflict;
+    current.replicas = isElsewhere ? null : await fetchReplicas(fromJson(name), database);
     current.error = null;
   } catch (error) {
     Object.assign(current, { error, replicas: null });

@@ -6,7 +6,10 @@ const flatten = (children) => children.flat(Infinity).filter((child) => child ||
 
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
-    if (value !== false && value != null) element.setAttribute(name, value === true ? "" : value);
+    if (value === false || value == null) continue;
+    // A button that became disabled would lose the keyboard focus.
+    if (name === "disabled") element.setAttribute("aria-disabled", "true");
+    else element.setAttribute(name, value === true ? "" : value);
   }
   element.append(...flatten(children));
   return element;
@@ -38,6 +41,7 @@ function update(old, node) {
     old.data = node.data;
     return;
   }
+  if (old.open) node.open = true; // the user has opened these details
   for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   render(old, ...node.childNodes);
@@ -47,7 +51,7 @@ function update(old, node) {
 export function onAction(action, handler) {
   document.addEventListener("click", (event) => {
     const button = event.target.closest("button[data-action]");
-    if (button?.dataset.action === action) handler({ ...button.dataset });
+    if (button?.dataset.action === action && !button.ariaDisabled) handler({ ...button.dataset });
   });
 }
 

@@ -32,7 +32,7 @@ const PANELS = [
 ];
 
 let asked = null; // {range in seconds, until in Unix ms or 0, region, rank}, as in the URL
-let loaded = null; // {data, error, dueAt}
+let loaded = null; // {data, error, dueAt, isAsked}; the data of the previous link stays until this one's arrives
 let drawn = null; // {axis, panels, lanes}: what does not depend on the pointer
 let cluster = null;
 let pointer = null; // {from, to} in Unix ms
@@ -119,10 +119,14 @@ function drawEvents(events) {
     events.length > eventsShown && h("button", { "data-action": "more-events" }, "Show older events"));
 }
 
+// For a time that they no longer have, the nodes answer with their oldest one.
+const hasExpired = () => loaded?.isAsked && asked.until > 0 && asked.until < loaded.data.start_ms;
+
 function drawNotes() {
   const silent = cluster?.nodes.filter((node) => !node.reachable).map(({ node }) => node) ?? [];
   render(byId("history-notes"),
     loaded?.error && failure(loaded.error),
+    hasExpired() && h("p", { class: "notice" }, `The nodes keep only the last day, and no longer have ${time(asked.until)}.`),
     silent.length > 0 && h("p", { class: "notice" },
       `Unreachable: ${silent.join(", ")}. Their history is the last copy that ${cluster.node} took.`));
 }
@@ -130,7 +134,11 @@ function drawNotes() {
 function draw() {
   drawControls();
   drawNotes();
-  if (!loaded?.data) return;
+  if (!loaded?.data || hasExpired()) {
+    drawn = null;
+    ["timeline", "events"].forEach((id) => render(byId(id)));
+    return;
+  }
   prepare();
   drawTimeline();
   drawEvents(loaded.data.events);
@@ -198,7 +206,8 @@ export const history = {
     const { range, until, region } = asked;
     const query = Object.entries({ range, until_ms: until, region }).filter(([, value]) => value);
     try {
-      Object.assign(current, { data: await request(`v1/cluster/history?${new URLSearchParams(query)}`), error: null });
+      const data = await request(`v1/cluster/history?${new URLSearchParams(query)}`);
+      Object.assign(current, { data, error: null, isAsked: true });
     } catch (error) {
       current.error = error;
     }

@@ -10,7 +10,7 @@ const LABEL_CHARACTERS_MAX = 200;
 // The nodes read and hash all of a string for each comparison, so that of a large one is repeated less often.
 const POLL_BYTES_PER_MS = 1024;
 
-let listing = null; // {prefix, keys, cursor, error, loading}
+let listing = null; // {prefix, number, keys, cursor, error, loading}
 let selected = null; // the key as it is in the URL
 let database = 0; // of the selected key
 let detail = {}; // of the selected key: {found, error, dueAt}, and by region the pages that were `turned`
@@ -18,16 +18,16 @@ let detail = {}; // of the selected key: {found, error, dueAt}, and by region th
 const name = (key) => (key.length ? label(key) : "(the empty key)");
 
 function renderList() {
-  const { prefix, keys, cursor, error, loading } = listing;
-  const item = (key) => h("li", {}, h("a", { href: keyLink(key), "aria-current": toUrl(key) === selected && !database && "true" },
+  const { prefix, number, keys, cursor, error, loading } = listing;
+  const item = (key) => h("li", {}, h("a", { href: keyLink(key, number), "aria-current": toUrl(key) === selected && number === database && "true" },
     h("code", {}, name(key).slice(0, LABEL_CHARACTERS_MAX))));
   const nothing = !error && !loading && !cursor && keys.length === 0;
   render(byId("key-list"),
     h("ul", { class: "list" }, keys.map(item)),
     error && failure(error),
     loading && keys.length === 0 && empty("Loading\u2026"),
-    nothing && empty(prefix.length ? "No key in this region has this prefix." : "This region has no keys."),
-    prefix.length > 0 && (error || nothing) && empty(h("a", { href: keyLink(prefix) }, "Look it up in every region")),
+    nothing && empty(prefix.length ? "No key in this region has this prefix." : `This region has no keys in database ${number}.`),
+    prefix.length > 0 && (error || nothing) && empty(h("a", { href: keyLink(prefix, number) }, "Look it up in every region")),
     cursor && h("button", { "data-action": "more-keys", disabled: loading }, "Load more"));
 }
 
@@ -37,7 +37,7 @@ async function loadPage() {
   renderList();
   try {
     const cursor = current.cursor ? `&cursor=${encodeURIComponent(current.cursor)}` : "";
-    const page = await request(`v1/keys?prefix=${toUrl(current.prefix)}&limit=${PAGE}${cursor}`);
+    const page = await request(`v1/keys?prefix=${toUrl(current.prefix)}&database=${current.number}&limit=${PAGE}${cursor}`);
     current.keys.push(...page.items.map(fromJson));
     current.cursor = page.cursor;
   } catch (error) {
@@ -47,17 +47,14 @@ async function loadPage() {
   renderList();
 }
 
-function search(prefix) {
-  listing = { prefix, keys: [], cursor: null };
+function search(prefix, number) {
+  listing = { prefix, number, keys: [], cursor: null };
   return loadPage();
 }
 
 byId("key-search").addEventListener("submit", (event) => {
   event.preventDefault();
-  const [text, number] = [parse(event.target.prefix.value), Number(event.target.database.value)];
-  // HTTP lists only database 0.
-  if (number) location.hash = keyLink(text, number);
-  else search(text);
+  search(parse(event.target.prefix.value), Number(event.target.database.value));
 });
 onAction("more-keys", loadPage);
 
@@ -81,11 +78,24 @@ const turnedIn = (region) => detail.turned.get(region)?.pages ?? [];
 
 onAction("turn-page", async (target) => {
   const [current, pages] = [detail, turnedIn(target.region)];
-  const result = await fetchPage(fromUrl(selected), database, target).then((page) => [[...pages, page]], (error) => [pages, error]);
+  const result = await fetchPage(fromUrl(selected), database, target)
+    .then((page) => [[...pages, { ...page, target }]], (error) => [pages, error]);
   if (current === detail) showPages(target.region, ...result);
 });
 // From memory, since a scan's cursor leads only forward.
 onAction("page-back", ({ region }) => showPages(region, turnedIn(region).slice(0, -1)));
+
+/** Reads the open page again in each region whose value has changed. If that page is gone, the first one shows. */
+async function followChanges(current, before) {
+  for (const [region, { pages }] of [...current.turned]) {
+    const [old, now] = [before, current.found].map((found) => found?.regions.find((each) => each.region === region));
+    if (pages.length === 0 || old?.fingerprint === now?.fingerprint) continue;
+    const { target } = pages.at(-1);
+    const page = await fetchPage(fromUrl(selected), database, target).catch(() => null);
+    const isThere = page && page.rows.length + page.lines.filter((line) => fromJson(line).length).length > 0;
+    if (current.turned.get(region).pages === pages) current.turned.set(region, { pages: isThere ? [{ ...page, target }] : [] });
+  }
+}
 
 export const keys = {
   open(parameters) {
@@ -94,14 +104,17 @@ export const keys = {
     database = Number(parameters.get("database") ?? 0);
     detail = { turned: new Map(), dueAt: 0 };
     if (listing && key) renderList();
-    else search(listing?.prefix ?? new Uint8Array());
+    else search(listing?.prefix ?? new Uint8Array(), listing?.number ?? database);
+    byId("key-search").database.value = listing.number;
     render(byId("key-detail"), empty(key ? "Loading\u2026" : "Select a key to compare it across regions."));
     if (key) byId("key-detail").scrollIntoView({ block: "nearest" });
   },
   async refresh() {
     const current = detail;
     if (selected === null || performance.now() < current.dueAt) return;
+    const before = current.found;
     Object.assign(current, await fetchKey(fromUrl(selected), database).then((found) => ({ found, error: null }), (error) => ({ error })));
+    if (current === detail) await followChanges(current, before);
     const sizes = current.found?.regions.flatMap(({ values = [] }) => values.map(({ bytes = 0 }) => bytes)) ?? [];
     current.dueAt = performance.now() + Math.max(0, ...sizes) / POLL_BYTES_PER_MS;
     if (current === detail) renderDetail();

@@ -6,12 +6,15 @@ import { DASH, count, size } from "./format.js";
 
 // The node scans keys for each response.
 const REFRESH_MS = 10_000;
+const PREFIXES_SHOWN = 1;
 
 let requestedAt = -Infinity;
 
 function names(row) {
   if (row.prefixes.length === 0) return [`${row.partial ? "regional prefixes in " : ""}database ${row.database}`];
-  return row.prefixes.flatMap((prefix) => [h("code", { class: "wrap" }, prefix), " "]);
+  const [shown, more] = [row.prefixes.slice(0, PREFIXES_SHOWN), row.prefixes.slice(PREFIXES_SHOWN)];
+  const codes = (prefixes) => prefixes.flatMap((prefix) => [h("code", { class: "wrap" }, prefix), " "]);
+  return [codes(shown), more.length > 0 && h("details", {}, h("summary", {}, `and ${count(more.length)} more`), codes(more))];
 }
 
 function cells(row) {
@@ -29,11 +32,17 @@ function cells(row) {
   ];
 }
 
+const orderedCells = ({ name, region, pinned, failover }) =>
+  [name, pinned ? "pinned" : "follows the use", region, failover, ...Array(5).fill(DASH)];
+
 async function refresh() {
   if (performance.now() < requestedAt + REFRESH_MS) return;
   requestedAt = performance.now();
   const headings = ["Name", "Scope", "Home", "Failover", "Policy", ">Keys", ">Size", ">Limit", ">Unreplicated keys"];
-  const content = await request("v1/ownership?grouped=true").then((rows) => !rows.running && table(headings, rows.map(cells)), failure);
+  const homesFirst = (rows) => rows.toSorted((one, other) => (other.scope === "homed") - (one.scope === "homed"));
+  const content = await Promise.all([request("v1/homes/ordered"), request("v1/ownership?grouped=true")]).then(
+    ([ordered, rows]) => !rows.running && table(headings, [...ordered.map(orderedCells), ...homesFirst(rows).map(cells)]),
+    failure);
   if (content) render(byId("owners"), content);
 }
 

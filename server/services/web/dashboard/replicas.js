@@ -25,7 +25,7 @@ export async function fetchPage(key, database, { region, node, cursor }) {
   return found.page;
 }
 
-export const fetchReplicas = async (key) => (await fetchKey(key)).regions;
+export const fetchReplicas = async (key, database) => (await fetchKey(key, database)).regions;
 
 const areRegional = (replicas) => new Set(replicas.map((replica) => replica.instance)).size > 1;
 
@@ -74,6 +74,9 @@ function value(replica, turned) {
   if (replica.size === null) return replica.values.map(shownValue);
   return absent("This user may not read the elements.");
 }
+
+/** The beginning of a replica's value, without buttons. */
+export const firstPage = (replica) => (replica.page ? pageContent(replica.page, (text) => text) : value(replica));
 
 /** Why one write beat a concurrent one under last-writer-wins. */
 export function margin(winner, loser) {

@@ -1,7 +1,7 @@
 // The workload: errors by code, hot keys, big keys, the slow log and stalls.
 
 import { request } from "./api.js";
-import { fromJson, preview } from "./bytes.js";
+import { fromJson, label, preview } from "./bytes.js";
 import { byId, empty, failure, h, onAction, render, table, toast } from "./dom.js";
 import { count, duration, percent, rate, size, time } from "./format.js";
 import { keyLink } from "./replicas.js";
@@ -18,7 +18,7 @@ const client = ({ address, name, user, node }) => h("div", {}, address === "forw
   h("small", { class: "wrap" }, [name, user && `user ${user}`, node && `at ${nodeName(node)}`].filter(Boolean).join(", ")));
 
 function keyCell({ key, database }) {
-  const name = wrapped(preview(key, CHARACTERS_MAX));
+  const name = wrapped(preview(key, CHARACTERS_MAX, label));
   return [h("a", { href: keyLink(fromJson(key), database) }, name), database > 0 && h("small", {}, `database ${database}`)];
 }
 

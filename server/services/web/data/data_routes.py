@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from everwrite.server.commands.types.form_table import BY_NAME
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.callers import CALLER, INSPECTION
 from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.inspection.key_rules import key_rules
 from everwrite.server.services.web.bodies import json_response, response_of
@@ -68,6 +69,7 @@ _SCAN_QUERY: Final = (
     ),
     LIMIT,
     CONSISTENCY,
+    DATABASE,
 )
 
 
@@ -79,6 +81,10 @@ def data_routes(node: HttpNode) -> list[Route]:
         """List keys in byte order."""
         query = parse_query(request.scope["query_string"], _SCAN_QUERY)
         prefix, level = query.get("prefix", b""), query.get("consistency")
+        database = node.frontend.key_map.ids[int(query.get("database", 0))]
+        request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"SCAN", b"0"), database=database)
+        if "x-everwrite-dashboard" in request.headers:
+            CALLER.set(INSPECTION)
         if level is not None and level.of_regions:
             raise bad_request("a scan reads one region: its consistency is ONE, LOCAL_QUORUM or ALL")
         keys, last = await node.key_pages.page(
@@ -87,6 +93,7 @@ def data_routes(node: HttpNode) -> list[Route]:
             query.get("limit", LIMIT_DEFAULT),
             query.get("type", ""),
             level or node.coordination.level_of([prefix]),
+            database,
         )
         cursor = None if last is None else "k" + base64.urlsafe_b64encode(last).decode().rstrip("=")
         return response_of(json_reply(Page([binary(key) for key in keys], cursor)))
@@ -96,7 +103,7 @@ def data_routes(node: HttpNode) -> list[Route]:
         """Explain why a key holds its value."""
         name, key_map = parse_key(request.path_params["key"].encode("latin-1")), node.frontend.key_map
         number = int(parse_query(request.scope["query_string"], (DATABASE,)).get("database", 0))
-        request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"EW.WHY", name), database=number)
+        request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"EW.WHY", name), database=key_map.ids[number])
         key = key_map.stored(key_map.ids[number], name)
         result = await node.intake.execute([b"EW.EXPLAIN", key], Level.ONE, None)
         found = msgspec.msgpack.decode(decoded(result.reply))

@@ -21,7 +21,6 @@ from everwrite.server.services.web.data.operations import (
     raw_reply,
 )
 from everwrite.server.services.web.error_responses import ApiError, bad_request
-from everwrite.server.services.web.routes.conflict_routes import content_of
 from everwrite.server.services.web.specs import Parameter, duration, switch
 from everwrite.server.services.web.transport.responses import etag_of
 from everwrite.server.services.web.transport.text import Reply
@@ -143,12 +142,35 @@ def put_value(call: Call) -> Steps:
     return no_content()
 
 
+class _Shown(msgspec.Struct, forbid_unknown_fields=True):
+    """Bytes as `shown_bytes` has them."""
+
+    text: str | None = None
+    base64: bytes | None = None
+
+    def value(self) -> bytes:
+        if (self.text is None) == (self.base64 is None):
+            raise msgspec.ValidationError("give the bytes as either text or base64")
+        return (self.text or "").encode() if self.base64 is None else self.base64
+
+
+def _content_of(kind: str, body: bytes) -> list[tuple[bytes, bytes]]:
+    """What is to be written as a `kind`: a body like the `content` of a conflict. Raises `ApiError` for others."""
+    if kind not in RESTORABLE_KINDS:
+        raise bad_request(f"type must be one of {', '.join(RESTORABLE_KINDS)}, not {kind[:40]!r}")
+    try:
+        found = msgspec.json.decode(body or b"[]", type=list[tuple[_Shown, _Shown]])
+        return [(name.value(), value.value()) for name, value in found]
+    except msgspec.DecodeError as error:
+        raise bad_request(f"the body must be the content that a conflict shows: {error}") from None
+
+
 def _reinstate(call: Call) -> Steps:
     if call.level is Level.SERIAL or "ttl" in call.query or CONTEXT_HEADER in call.headers:
         raise bad_request("type cannot be combined with ttl, X-Everwrite-Context or the consistency SERIAL")
     _refuse_conditions(call)
     kind = call.query["type"]
-    content = msgspec.msgpack.encode(content_of(kind, call.body))
+    content = msgspec.msgpack.encode(_content_of(kind, call.body))
     options = (b"REPLACE",) if call.query.get("replace") else ()
     if not (yield b"EW.REINSTATE", call.key, kind.encode(), content, *options):
         raise ApiError(409, "nothing_left", f"the key has no {kind} any more, and the body has none")

@@ -67,10 +67,11 @@ def cluster_routes(node: HttpNode) -> list[Route]:
         query = parse_query(request.scope["query_string"], _KEY_QUERY)
         key, only, number = query["key"], query.get("region"), int(query.get("database", 0))
         policy, user, rules = node.access.policy, request.scope[USER_KEY], node.planner.rules()
-        request.scope[AUTHORIZE_KEY](user, (b"EW.WHY", key), database=number)
+        selected = node.frontend.key_map.ids[number]
+        request.scope[AUTHORIZE_KEY](user, (b"EW.WHY", key), database=selected)
         if "cursor" in query and only is None:
             raise HTTPException(400, "a cursor needs the region that has issued it")
-        previews = readable(key, lambda command: policy.check(user, command, number) is None)
+        previews = readable(key, lambda command: policy.check(user, command, selected) is None)
         own = rules.of_key(number, key, node.planner.region)
         # A takeover gives a number another meaning in one region, and the user's rights are for its meaning here.
         alike = [] if own.database != number else rules.instances(number, own.prefix)

@@ -2,34 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import trio
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import RULE_NAMES, VOID_RULES
-from everwrite.crdt.database_keys import database_number
-from everwrite.crdt.key_map import KeyMap
+from everwrite.crdt.database_keys import client_key, database_number, database_of
+from everwrite.server.commands.types.form_table import VIEWS
+from everwrite.server.commands.types.pages import PAGE_ROWS
 from everwrite.server.common.settings.global_settings import NO_POLICY, taken
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.control.config_sync.config_agent import Wish
-from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.conflicts.restoring import restore
+from everwrite.server.services.web.bodies import json_body, json_response
+from everwrite.server.services.web.data.execution import decoded
+from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
 from everwrite.server.services.web.specs import LIMIT, Parameter, choice, describe, moment, parse_query
+from everwrite.types.table import types_with
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
-    from everwrite.server.common.settings.policies import Policies
-    from everwrite.server.control.config_sync.config_agent import ConfigAgent
-    from everwrite.server.services.conflicts.journal import Journal
+    from everwrite.server.services.conflicts.journal import Conflict
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["conflict_routes", "content_of"]
+__all__ = ["conflict_routes"]
 
 RULES = (*RULE_NAMES.values(), *VOID_RULES)
 
@@ -43,7 +46,7 @@ class BucketPolicy(msgspec.Struct, forbid_unknown_fields=True):
 
 
 _FILTERS = (
-    Parameter("prefix", "Only keys that begin with this.", parse=lambda text: text.encode("latin-1")),
+    Parameter("prefix", "Only keys that begin with this, in any database.", parse=lambda text: text.encode("latin-1")),
     Parameter("region", "Only conflicts that this region lost."),
     choice("rule", "Only conflicts that this rule decided.", RULES),
     moment("since_ms", "Only from this Unix time in milliseconds on."),
@@ -52,13 +55,24 @@ _FILTERS = (
 )
 
 
-def conflict_routes(
-    policies: Policies,
-    journal: Journal,
-    configuration: ConfigAgent,
-    key_map: Callable[[], KeyMap] = KeyMap,
-) -> list[Route]:
+def conflict_routes(node: HttpNode) -> list[Route]:
     """The routes of /v1/buckets and /v1/conflicts."""
+    policies, journal = node.policies, node.journal
+
+    def shown(conflict: Conflict, *, whole: bool = False) -> dict[str, Any]:
+        number = node.frontend.key_map.number_of(conflict.key)
+        database = database_number(database_of(conflict.key)) if number is None else number
+        fields = journal.shown(conflict, whole=whole) | {"database": database, "name": client_key(conflict.key)}
+        if whole and conflict.content is not None:
+            fields |= _readable_content(conflict.kind, conflict.content)
+        if number is None:
+            fields["other_region"] = True  # here its name means another key
+        return dict(_presentable(fields, whole=whole))
+
+    def requested(request: Request) -> Conflict:
+        if (found := journal.get(request.path_params["id"])) is None:
+            raise ApiError(404, "not_found", "no conflict with this id is in the journal of this node")
+        return found
 
     async def buckets(_request: Request) -> Response:
         """List the buckets that have a conflict policy."""
@@ -71,7 +85,7 @@ def conflict_routes(
         bucket = f"buckets.{body.prefix}"
         # Taken out, what some nodes' own configurations say would come back.
         policy = taken(f"{bucket}.policy", body.policy or NO_POLICY)
-        await configuration.change(Wish({f"{bucket}.policy": policy, f"{bucket}.resolver": body.resolver or None}))
+        await node.configuration.change(Wish({f"{bucket}.policy": policy, f"{bucket}.resolver": body.resolver or None}))
         return json_response(policies.shown())
 
     @describe(query=_FILTERS)
@@ -81,24 +95,44 @@ def conflict_routes(
         found = await trio.to_thread.run_sync(
             partial(journal.find, **parse_query(request.scope["query_string"], _FILTERS))
         )
-        return json_response([_presentable(journal.shown(each)) for each in found])
+        return json_response([*map(shown, found)])
 
     async def conflict(request: Request) -> Response:
         """Get one conflict with its whole values."""
-        found = journal.get(request.path_params["id"])
-        if found is None:
-            return error_response(404, "not_found", "no conflict with this id is in the journal of this node")
-        shown, instance = _presentable(journal.shown(found, whole=True), whole=True), key_map().instance_of(found.key)
-        if instance and key_map().is_mixed(instance) and key_map().number_of(found.key) != database_number(instance):
-            shown["other_region"] = True  # here its name means another key
-        return json_response(shown)
+        return json_response(shown(requested(request), whole=True))
+
+    async def restore_conflict(request: Request) -> Response:
+        """Write the discarded value again, with its own TTL or else that of the key."""
+        found, key_map = requested(request), node.frontend.key_map
+        if (number := key_map.number_of(found.key)) is None:
+            raise ApiError(409, "other_region", f"the key of {found.id} belongs to another region: restore it there")
+        name, deletes = client_key(found.key), found.kind == "string" and found.loser_value is None
+        command = (b"DEL", name) if deletes else (b"SET", name, b"")
+        request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], command, database=key_map.ids[number])
+
+        async def run(*words: bytes) -> Any:
+            return decoded((await node.intake.execute(words, node.coordination.level_of([found.key]), None)).reply)
+
+        return json_response({"restored": await restore(found, run, node.store.now_ms())})
 
     return [
         Route("/v1/buckets", buckets),
         Route("/v1/buckets", set_bucket, methods=["POST"]),
         Route("/v1/conflicts", conflicts),
         Route("/v1/conflicts/{id}", conflict),
+        Route("/v1/conflicts/{id}/restore", restore_conflict, methods=["POST"]),
     ]
+
+
+def _readable_content(kind: str, content: Sequence[tuple[bytes, bytes]]) -> dict[str, object]:
+    """The first `rows` of a loser as clients would read them, and the `row_count`; of a document, also the `path`."""
+    if kind in types_with("nested"):
+        steps = msgspec.json.decode(content[0][0])
+        # An item is named by its position, which is no index.
+        path = "".join(f".{step}" if isinstance(step, str) else "[...]" for step in steps)
+        return {"rows": ((content[0][1],),), "row_count": 1, "path": f"${path}"}
+    rows = [row for element in content if (row := VIEWS[kind].element_row(*element))] if kind in VIEWS else []
+    return {"rows": tuple(rows[:PAGE_ROWS]), "row_count": len(rows)}
 
 
 def _presentable(value: Any, *, whole: bool = False) -> Any:
@@ -109,26 +143,3 @@ def _presentable(value: Any, *, whole: bool = False) -> Any:
     if isinstance(value, tuple):
         return [_presentable(item, whole=whole) for item in value]
     return value
-
-
-class _Shown(msgspec.Struct, forbid_unknown_fields=True):
-    """Bytes as `shown_bytes` has them."""
-
-    text: str | None = None
-    base64: bytes | None = None
-
-    def value(self) -> bytes:
-        if (self.text is None) == (self.base64 is None):
-            raise msgspec.ValidationError("give the bytes as either text or base64")
-        return (self.text or "").encode() if self.base64 is None else self.base64
-
-
-def content_of(kind: str, body: bytes) -> list[tuple[bytes, bytes]]:
-    """What is to be written as a `kind`: a body like the `content` of a conflict. Raises HTTPException for others."""
-    if kind not in RESTORABLE_KINDS:
-        raise HTTPException(400, f"type must be one of {', '.join(RESTORABLE_KINDS)}, not {kind[:40]!r}")
-    try:
-        found = msgspec.json.decode(body or b"[]", type=list[tuple[_Shown, _Shown]])
-        return [(name.value(), value.value()) for name, value in found]
-    except msgspec.DecodeError as error:
-        raise HTTPException(400, f"the body must be the content that a conflict shows: {error}") from None

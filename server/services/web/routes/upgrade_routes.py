@@ -10,6 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from everwrite.server.common.settings.global_config import WITNESS_NODE
 from everwrite.server.services.inspection.upgrade_status import UpgradeStatus
 from everwrite.server.services.web.bodies import error_response, json_response
 from everwrite.server.services.web.specs import describe
@@ -55,4 +56,5 @@ def upgrade_routes(node: HttpNode) -> list[Route]:
 
 
 def _unconfirmed(status: UpgradeStatus) -> list[str]:
-    return [each.node for each in status.nodes if each.cluster_version != status.release]
+    behind = (each.node for each in status.nodes if each.cluster_version != status.release)
+    return [name for name in behind if name.partition("/")[2] != WITNESS_NODE]

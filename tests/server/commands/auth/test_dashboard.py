@@ -7,9 +7,11 @@ from urllib.parse import quote
 import httpx2
 import pytest
 
+from everwrite.server.services.inspection.monitor import WINDOW_SAMPLES
 from tests.server.commands.auth.conftest import PASSWORD
-from tests.support import ROOT
+from tests.support import ROOT, eventually
 from tests.support.browser import browser_page, expect
+from tests.support.stores import open_store, send_changes
 
 FILES = ROOT / "server" / "services" / "web" / "dashboard"
 MARKUP = b'<img src=x onerror="alert(1)"></code><script>alert(2)</script>'
@@ -139,7 +141,7 @@ def test_keys_and_values_stay_text_in_the_browser(secured):
             expect(page.locator("#key-list li")).to_have_text([shown])
             page.locator("#key-list a").click()
             expect(page.locator("#key-detail h2 code")).to_have_text(shown)
-            expect(page.locator("#key-detail .value")).to_have_text(shown)
+            expect(page.locator("#key-detail .value")).to_have_text(shown.removesuffix(r"\x0a"))
             assert page.locator("main img, main script").count() == 0
         search("ui-hash")
         page.get_by_role("link", name="ui-hash").click()
@@ -157,6 +159,71 @@ def test_keys_and_values_stay_text_in_the_browser(secured):
         search("paged:")
         page.get_by_role("button", name="Load more").click()
         expect(page.locator("#key-list li")).to_have_text([f"paged:{number:02}" for number in range(70)])
+
+
+@pytest.mark.soak
+def test_values_are_text_and_an_open_page_follows_its_key(secured):
+    text = "C:\\new\n\u0645\u06cc\u200c\u0631\u0648\u0645 \U0001f469\u200d\U0001f4bb"
+    login = {"username": "default", "password": PASSWORD}
+    with secured.connect("default") as peer, browser_page(http_credentials=login) as page:
+        url = f"http://127.0.0.1:{secured.node.ports['http']}/#keys?key="
+        for key, *command in (("text:string", "SET"), ("text:list", "RPUSH"), ("text:hash", "HSET", "f")):
+            peer.ask(command[0], key, *command[1:], text.encode())
+            page.goto(url + key)
+            expect(page.locator("#key-detail .value")).to_contain_text("C:")
+            assert page.locator("#key-detail .value").text_content().endswith(text)
+
+        peer.ask("RPUSH", "turned", *(f"old{number}" for number in range(30)))
+        page.goto(url + "turned")
+        page.get_by_role("button", name="Next").click()
+        first = page.locator("#key-detail td code").first
+        expect(first).to_have_text("old20")
+        peer.ask("LSET", "turned", 20, "changed")
+        expect(first).to_have_text("changed")
+        peer.ask("DEL", "turned")
+        peer.ask("RPUSH", "turned", "new")
+        expect(page.locator("#key-detail td code")).to_have_text(["new"])
+
+        page.goto(url.replace("keys?key=", "overview?range=300&until=1000000000000"))
+        expect(page.locator("#history-notes")).to_contain_text("no longer have 2001-09-0")
+        expect(page.locator("#timeline")).to_be_empty()
+
+
+@pytest.mark.slow
+def test_the_workload_has_the_keys_as_clients_name_them_and_not_the_dashboards_reads(secured):
+    monitor = secured.node.web.monitor
+    with secured.connect("default") as peer:
+        peer.ask("SELECT", 3)
+        peer.ask("RPUSH", "inspected", 1)
+        for _ in range(WINDOW_SAMPLES + 1):
+            secured.call(monitor.sample)
+        peer.ask("CONFIG", "SET", "slowlog-log-slower-than", 0)
+        try:
+            for _ in range(5):
+                assert secured.http("GET", "/v1/cluster/key?key=inspected&database=3", "admin")[0] == 200
+            secured.call(monitor.sample)
+            hot_keys = secured.call(monitor.hot_keys)
+            assert secured.http("GET", "/v1/keys/inspected/why?database=3", "admin")[0] == 200
+            assert b"LRANGE" not in (log := peer.ask("SLOWLOG", "GET", 100))
+            assert b"ew.db" not in log
+        finally:
+            peer.ask("CONFIG", "SET", "slowlog-log-slower-than", 10_000)
+    assert hot_keys == []
+
+
+@pytest.mark.slow
+def test_restoring_a_conflict_needs_the_right_to_write_its_key(secured):
+    secured.set_user("auditor", "on >auditor-secret ~* +ew.conflicts +@read")
+    with secured.connect("default") as peer, open_store(7) as other:
+        other[b"contested"] = b"lost"
+        other_ms = other.now_ms()
+        eventually(lambda: secured.node.store.now_ms() > other_ms)
+        peer.ask("SET", "contested", "won")
+        secured.call(send_changes, other, secured.node.store)
+        [found] = eventually(lambda: json.loads(secured.http("GET", "/v1/conflicts?prefix=contested", "auditor")[1]))
+        for user, status, value in (("auditor", 403, b"won"), ("admin", 200, b"lost")):
+            assert secured.http("POST", f"/v1/conflicts/{found['id']}/restore", user)[0] == status
+            assert peer.ask("GET", "contested").split()[1] == value
 
 
 @pytest.mark.soak

@@ -78,8 +78,8 @@ def test_one_selector_must_allow_the_whole_command():
     assert [policy.may_hear(b"u", b"channel", number) for number in (1, 2)] == [False, True]
 
 
-@pytest.mark.parametrize(("numbers", "allowed"), [("1,9", False), ("1,3", False), ("1,3,9", True)])
-def test_a_taken_over_database_needs_both_numbers(numbers, allowed):
+@pytest.mark.parametrize(("numbers", "allowed"), [("1,9", False), ("1,3", True), ("1,3,9", True)])
+def test_a_taken_over_database_needs_the_right_to_its_own_number(numbers, allowed):
     policy = policy_with(f"{ALL} db={numbers}")
     policy.set_databases([instance_id(3, "lost") if number == 9 else number for number in range(16)])
     assert (policy.check(b"u", [b"swapdb", b"1", b"9"]) is None) == policy.may_hear(b"u", b"c", 9) == allowed

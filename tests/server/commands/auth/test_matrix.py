@@ -136,7 +136,8 @@ def path_has_data(path):
 def test_every_route_has_a_rule():
     assert routes() == set(RULES)
     assert {path for (_, path), rule in RULES.items() if rule == OPEN} == {"/livez", "/readyz"}
-    assert all(rule == ADMIN for (method, path), rule in RULES.items() if method == "POST" and not path_has_data(path))
+    posts = {path: rule for (method, path), rule in RULES.items() if method == "POST" and not path_has_data(path)}
+    assert [path for path, rule in posts.items() if rule != ADMIN] == ["/v1/conflicts/{}/restore"]
 
 
 @pytest.mark.slow
@@ -149,7 +150,7 @@ def test_routes(secured, user):
             status, _ = secured.http(method, target, user, body=b"[" if method == "POST" else None)
             allowed = rule == OPEN or (rule == (b"SCAN", b"0") and user is not None) or {
                 None: False,
-                "reader": method == "GET" and (path_has_data(path) or rule in ((b"EW.CONFLICTS",), (b"EW.CHANGES",))),
+                "reader": (method == "GET" and path_has_data(path)) or rule in ((b"EW.CONFLICTS",), (b"EW.CHANGES",)),
                 "shop": rule in ((b"INFO",), (b"EW.CHANGES",)) or (path_has_data(path) and key != "other"),
                 "admin": True,
             }[user]  # fmt: skip

@@ -12,7 +12,7 @@ import pytest
 import trio
 import trio.testing
 
-from everwrite.errors import EverwriteError, ServerError, Unavailable, UnreachableError
+from everwrite.errors import EverwriteError, Unavailable, UnreachableError
 from everwrite.server.commands.handlers.lattice_commands import quota_shares, rights_wanted
 from everwrite.server.control.region_health import drains as drains_module
 from everwrite.server.control.region_health.drains import SILENCE_SECONDS, Drains
@@ -427,48 +427,6 @@ def test_the_command_says_how_far_it_is_and_what_fails(
     assert said in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("options", [[], ["--dry-run"], ["--output=json"]])
-def test_expel_names_the_instances_that_the_region_served(monkeypatch, capsys, options) -> None:
-    served = [(1, "apac", "apac"), (1, "eu", "eu"), (2, "eu", "apac"), (3, "apac", "eu"), (4, None, "apac")]
-    instances = [{"database": number, "region": region, "served_by": by} for number, region, by in served]
-
-    def answer(_address, method, path, *body):
-        return instances if path == "/v1/databases" else call(FakeNode(), method, path, *body)[1]
-
-    answer_with(monkeypatch, answer)
-    region_command.expel.main(["apac", *options], standalone_mode=False)
-    printed = capsys.readouterr()
-    said = printed.err if "--output=json" in options else printed.out
-    assert [line.partition("take-over ")[2] for line in said.splitlines() if "take-over" in line] == [
-        "1 apac --as NUMBER`",
-        "2 eu --as NUMBER`",
-    ]
-
-
-@pytest.mark.parametrize("error", [ServerError("a table is damaged"), UnreachableError("connection refused")])
-def test_expel_advises_a_retry_if_the_databases_were_not_listed(monkeypatch, capsys, error) -> None:
-    def answer(_address, method, path, *body):
-        if path == "/v1/databases":
-            raise error
-        return call(FakeNode(), method, path, *body)[1]
-
-    answer_with(monkeypatch, answer)
-    region_command.expel.main(["apac"], standalone_mode=False)
-    advice = "run this command again to check them"
-    assert capsys.readouterr().out.splitlines()[-2:] == [f"regional databases were not checked: {error}", advice]
-
-
-def test_expel_waits_for_a_slow_listing_of_regional_databases(monkeypatch, capsys):
-    listings = iter([{"running": True}, [{"database": 1, "region": "apac", "served_by": "apac"}]])
-
-    def answer(_address, method, path, *body):
-        return next(listings) if path == "/v1/databases" else call(FakeNode(), method, path, *body)[1]
-
-    answer_with(monkeypatch, answer)
-    region_command.expel.main(["apac"], standalone_mode=False)
-    assert "no region serves database 1 of apac" in capsys.readouterr().out
-
-
 def test_the_command_says_what_an_expelled_region_leaves_unwritten(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -480,8 +438,7 @@ def test_the_command_says_what_an_expelled_region_leaves_unwritten(
     with pytest.raises(SystemExit):
         cli.main()
     lines = capsys.readouterr().out.splitlines()
-    assert "cart: is written in apac, which is gone: `everwrite home move 'cart:' REGION`" in lines
-    assert "eu is drained to apac, which is gone: `everwrite region restore eu`" in lines
+    assert "`everwrite region take-over apac` moves any homes and regional keys that it has" in lines
     assert any("loses its rights in bounded counters" in line for line in lines)
 
 

@@ -59,7 +59,6 @@ def test_a_home_without_a_majority_stops_until_it_is_forced_to_be_manual() -> No
         await trio.sleep(4.5)
         assert world.writers() == []
         assert "a, the home of the key, has no lease from a majority" in node.homes.table.obstacle([KEY])
-        assert "run `everwrite home move jobs: a --force --failover manual`" in node.leases.problems()[0]
         await node.mover.move(b"jobs:", "a", force=True)
         await world.never_writes("a0", 1)
         await node.mover.move(b"jobs:", "a", force=True, automatic=False)

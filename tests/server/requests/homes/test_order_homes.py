@@ -87,18 +87,17 @@ def test_an_operators_move_pins_the_home_until_it_is_cleared():
     run("a1 b1 c1", main)
 
 
-def test_two_regions_wait_for_the_command_that_status_prints():
+def test_two_regions_wait_for_a_forced_move():
     async def main(world):
         await passes(world, 5)
         world.kill("a1")
         await passes(world, 30)
         survivor = world.nodes["b1"].orders
         assert homes(world) == []
-        assert survivor.problems()[0].endswith("run `everwrite home move --ordered all b --force`")
         with pytest.raises(Unavailable, match="add --force"):
             await survivor.move(None, "b")
         await survivor.move(None, "b", force=True)
-        assert (homes(world), survivor.problems()) == (["b"], [])
+        assert homes(world) == ["b"]
         world.start("a1")
         await passes(world, 10)
         assert homes(world) == ["b"]

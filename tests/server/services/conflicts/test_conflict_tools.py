@@ -6,6 +6,7 @@ import json
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -21,8 +22,11 @@ from everwrite.server.common.settings.policies import Policies, Policy
 from everwrite.server.services.conflicts.journal import Journal
 from everwrite.server.services.conflicts.resolver_worker import Sibling
 from everwrite.server.services.conflicts.resolvers import Resolvers
+from everwrite.server.services.web.app import make_app
+from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
 from everwrite.server.tools.cmdline import cli
 from everwrite.server.tools.cmdline.resolver import _search
+from tests.server.services.web.routes import test_ring_routes
 from tests.server.services.web.routes.test_ring_routes import call
 from tests.support.doubles.fake_node import FakeNode
 from tests.support.doubles.node_calls import answer_with
@@ -184,7 +188,7 @@ def test_a_worker_that_hangs_is_replaced(tmp_path: Path, monkeypatch: pytest.Mon
 # -- the commands -------------------------------------------------------------------------------------
 
 
-Written = list[tuple[str, str, bytes | None]]
+Written = list[tuple[bytes, ...]]
 
 
 @pytest.fixture
@@ -208,12 +212,20 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: Written) -> I
     everwrite.sync(store, other)
     node.journal.take()
 
+    def guarded(node):
+        app = make_app(node)
+        return lambda scope, *rest: app({**scope, USER_KEY: b"", AUTHORIZE_KEY: lambda *_, **__: None}, *rest)
+
+    async def execute(words, _level, _positions):
+        if words[0] != b"PEXPIRETIME":
+            written.append(words)
+        return SimpleNamespace(reply=b":-1\r\n")
+
+    monkeypatch.setattr(test_ring_routes, "make_app", guarded)
+    monkeypatch.setattr(node.store, "now_ms", store.now_ms, raising=False)
+    monkeypatch.setattr(node.intake, "execute", execute)
+
     def call_node(_address: str, method: str, path: str, body: bytes | None = None) -> Any:
-        if path.endswith("/ttl"):
-            return {"ttl_ms": None}
-        if path.startswith("/v1/keys/") and method != "GET":
-            written.append((method, path, body))
-            return None
         code, answer = call(node, method, path, body or b"")
         if code >= 400:
             raise ServerError(answer["error"]["message"])
@@ -240,9 +252,12 @@ def test_conflicts_are_shown_and_restored(
     assert (status, len(output.splitlines())) == (0, 4)
     found = json.loads(run(monkeypatch, capsys, "conflicts", "list", "--output=json")[1])
     for each in found:
-        assert run(monkeypatch, capsys, "conflicts", "restore", each["id"])[0] == 0
-    assert {path for _, path, _ in written} == {"/v1/keys/price%3A1", "/v1/keys/price%3A2"}
-    assert {body for _, _, body in written} <= {b"here", b"there", b"y", None}
+        assert (result := run(monkeypatch, capsys, "conflicts", "restore", each["id"]))[0] == 0, result
+    assert {words[1] for words in written} == {b"price:1", b"price:2"}
+    assert {(words[0], *words[2:]) for words in written} <= {
+        (b"DEL",),
+        *((b"SET", x) for x in (b"here", b"there", b"y")),
+    }
     assert json.loads(run(monkeypatch, capsys, "conflicts", "show", found[0]["id"])[1])["id"] == found[0]["id"]
     lines = run(monkeypatch, capsys, "conflicts", "export", "--rule=lww")[1].splitlines()
     assert len([json.loads(line) for line in lines]) == 3

@@ -215,6 +215,28 @@ def save(server):
 
 
 @pytest.mark.slow
+def test_a_node_serves_old_history_across_midnight_and_a_restart(tmp_path, monkeypatch):
+    """The files are rings of a day, which wrap at midnight UTC."""
+    midnight_ms = START_MS // DAY_MS * DAY_MS
+    monkeypatch.setattr(service, "_now_ms", lambda: midnight_ms + 3 * 3_600_000)
+
+    def record(timeline):
+        for at_ms in range(midnight_ms - 120_000, midnight_ms + 120_000, FINE.step_ms):
+            number = at_ms // FINE.step_ms
+            timeline.record(range(number, number + 1), [1 + (at_ms >= midnight_ms)] * len(FIGURES))
+        timeline.add(Event(midnight_ms - 1000, "health", "before midnight"), midnight_ms)
+
+    with running(tmp_path) as server:
+        history(server)
+        server.call(record, server.node.web.history._timelines["local/local-0"])
+    with running(tmp_path) as server:
+        found = json.loads(server.http("GET", f"/v1/cluster/history?range=360&until_ms={midnight_ms + 180_000}")[1])
+    assert (found["start_ms"], found["step_ms"]) == (midnight_ms - 180_000, COARSE.step_ms)
+    assert found["series"]["local"]["commands_per_second"] == [None, 1, 1, 2, 2, None]
+    assert [each["title"] for each in found["events"]] == ["before midnight"]
+
+
+@pytest.mark.slow
 def test_events_survive_a_restart_and_name_no_key(tmp_path):
     with running(tmp_path) as server:
         for path, body in (

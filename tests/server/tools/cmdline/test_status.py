@@ -58,6 +58,10 @@ def test_a_lost_region_is_listed_with_its_rpo(run):
     assert run([cluster("no connection", "unhealthy", ["eu finds it \x1b[2Jdown"])]) == (
         0,
         """\
+node us-0 does not report: no connection. Next: start us-0, or restore its network. If it is gone for good, \
+replace it
+region us is unhealthy: eu finds it \\x1b[2Jdown. Next: start us-0
+
 cluster shop, as seen by eu-0
 
 region  state      for  nodes ready  RPO
@@ -68,9 +72,6 @@ node  address  state        version  uptime  keys  disk    clients  partitions  
 eu-0  h:7379   ready        0.2.0    2 h     12    2.5 MB  3        16          16     -
 us-0  -        unreachable  -        -       -     -       -        -           -      -
 
-node us-0 does not report: no connection. Next: start us-0, or restore its network. If it is gone for good, \
-replace it
-region us is unhealthy: eu finds it \\x1b[2Jdown. Next: start us-0
 """,
         "",
     )
@@ -96,7 +97,7 @@ def test_a_problem_fails_the_check(run, changes, problem):
 
 def test_waiting_outlasts_a_node_that_is_starting(run):
     code, out, err = run([None, None, cluster(state="recovering"), cluster()], "--wait=5m")
-    assert (code, out.splitlines()[-1]) == (0, "no problems")
+    assert (code, out.splitlines()[0]) == (0, "no problems")
     assert err == "waiting: no answer\nwaiting: region us is recovering\n"
     assert run([None]) == (1, "", "everwrite: no answer\n")
 
@@ -136,7 +137,7 @@ def test_vital_signs_are_checked_unless_ignored(run, check, vitals, problem):
     code, out, _ = run([found], "--wait=0", "--strict")
     assert run([found], "--wait=5m") == (0, out, "")
     assert code == bool(problem)
-    assert (problem or "no problems") in out.splitlines()[-1]
+    assert (problem or "no problems") in out.splitlines()[0]
     assert run([found], "--wait=0", "--strict", f"--ignore={check}")[0] == 0
 
 
@@ -150,7 +151,7 @@ def test_vital_signs_are_checked_unless_ignored(run, check, vitals, problem):
 )
 def test_past_errors_and_a_missing_first_backup_are_shown_but_fail_no_check(run, changes, problem):
     code, out, _ = run([cluster(replace(WELL, **changes))], "--wait=5m", "--strict")
-    assert (code, problem in out.splitlines()[-1]) == (0, True)
+    assert (code, problem in out.splitlines()[0]) == (0, True)
 
 
 def test_a_plain_wait_fails_for_a_home_that_cannot_fail_over(run):
@@ -172,7 +173,7 @@ def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
 
 def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run):
     code, out, _ = run([cluster(replace(WELL, missing_links=["eu/eu-0", "eu/eu-1"]))], "--wait=0")
-    assert (code, out.splitlines()[-1].partition(":")[0]) == (1, "node us/us-0 has no link to eu/eu-0")
+    assert (code, out.splitlines()[0].partition(":")[0]) == (1, "node us/us-0 has no link to eu/eu-0")
     assert run([cluster(replace(WELL, missing_links=["eu/eu-1"]))], "--wait=0")[0] == 0
 
 
@@ -193,7 +194,7 @@ def test_a_node_without_an_uplink_is_named_once_with_the_effects(run):
     summary = summarize(health, {"eu/eu-0": far, "eu/eu-1": far, "us/us-0": cut, "us/us-1": WELL}, {})
     code, out, _ = run([cluster() | summary], "--wait=0")
     assert code == 1
-    assert out.rpartition("\n\n")[2].strip() == (
+    assert out.partition("\n\n")[0] == (
         "node us/us-0 has no link to eu/eu-0, eu/eu-1: writes replicate through other nodes; its requests go through "
         "us-1; it leads only if no node is fitter. Next: restore the network path between us/us-0 and eu/eu-0, eu/eu-1"
     )
@@ -224,8 +225,9 @@ def test_lag_is_blamed_on_its_cause_and_not_on_the_region_that_it_degrades(run, 
     late = "us/us-0: writes made in eu in the last 20 s, 5 changes or more, may be missing"
     code, out, _ = run([cluster(replace(WELL, margins=receiver), "degraded", [late], eu)], "--wait=0")
     assert (code, "region us is" in out) == (1, False)
-    assert out.splitlines()[-1].startswith("replication from eu to us is 20 s behind: ")
-    assert said in out.splitlines()[-1]
+    line = out.partition("\n\n")[0].splitlines()[-1]
+    assert line.startswith("replication from eu to us is 20 s behind: ")
+    assert said in line
 
 
 def test_clocks_that_drift_apart_are_reported_before_they_stop_replication(run):
@@ -257,6 +259,6 @@ def test_a_watch_prints_a_problem_once_when_it_begins_and_when_it_ends(run):
             return super().pop(index)
 
     _, out, _ = run(Answers([using(50), using(95), None, using(96), using(50)]), "--watch")
-    began, ended = out.partition("no problems\n")[2].splitlines()
+    began, ended = out.splitlines()[-2:]
     assert "uses 95% of its memory limit. Next: " in began
     assert ended.endswith("ended: node us-0 uses 96% of its memory limit")

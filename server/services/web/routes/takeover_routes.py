@@ -1,0 +1,60 @@
+"""The takeover of a lost region over HTTP. `GET /v1/cluster` has the plans, and each request carries out one step."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.server.control.planning.region_takeover import Step
+from everwrite.server.control.region_health.plan import SERVING
+from everwrite.server.requests.homes.homes import refused
+from everwrite.server.services.web.bodies import json_body, json_response
+from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.routes.failover_routes import RegionRestore
+from everwrite.server.services.web.specs import describe
+
+if TYPE_CHECKING:
+    from everwrite.server.services.web.node import HttpNode
+
+__all__ = ["takeover_routes"]
+
+
+def takeover_routes(node: HttpNode) -> list[Route]:
+    """The routes /v1/regions/take-over and /v1/regions/hand-back."""
+
+    @describe(body=RegionRestore)
+    async def take_over(request: Request) -> Response:
+        """Carry out the next step of a lost region's takeover. Repeat it until `done` is null."""
+        body, view = await json_body(request, RegionRestore, '{"region": "apac"}'), await node.inspector.view()
+        if body.region not in view.lost:
+            raise ApiError(409, "region_refused", f"{body.region[:100]} is not a region that is down or expelled")
+        return await _run_first(node.takeover.steps(body.region, view, force=body.force))
+
+    @describe(body=RegionRestore)
+    async def hand_back(request: Request) -> Response:
+        """Undo the next step of a region's takeover. Repeat it until `done` is null."""
+        body = await json_body(request, RegionRestore, '{"region": "apac"}')
+        if not (steps := node.takeover.undo_steps(body.region, force=body.force)):
+            node.takeover.forget(body.region)
+        elif absent := sorted(node.inspector.members().keys() - (await node.inspector.view()).usage.keys()):
+            raise ApiError(409, "region_refused", f"undoing a takeover needs every node: start {', '.join(absent)}")
+        elif not body.force and (state := node.health.health.states().get(body.region)) not in (*SERVING, None):
+            # Writes would wait at their new home until it has its backlog.
+            raise refused(f"{body.region} is {state.value}, and gets its keys back once it has caught up")
+        return await _run_first(steps)
+
+    return [
+        Route("/v1/regions/take-over", take_over, methods=["POST"]),
+        Route("/v1/regions/hand-back", hand_back, methods=["POST"]),
+    ]
+
+
+async def _run_first(steps: list[Step]) -> Response:
+    for step in steps:
+        if step.run:
+            await step.run()
+            return json_response({"done": step.text})
+    return json_response({"done": None})
