@@ -68,6 +68,8 @@ ANSWER_SECONDS: Final = 2.0
 ASKED_SECONDS: Final = 12.0
 # The same for a home that cannot be asked any more: no node of this region reaches it, and it does not fail over.
 LOST_SECONDS: Final = 5.0
+# After an unanswered request, further ones enter the home through another node for so long.
+RELAYED_SECONDS: Final = 30.0
 # How often a reply that waits for the home's log checks on the home.
 RECHECK_SECONDS: Final = 1.0
 SEARCH_SECONDS: Final = 0.1
@@ -129,6 +131,7 @@ class HomeForwarder:
         self._attempts = itertools.count(remote.request_base)
         self._settled: defaultdict[tuple[str, str], list[int]] = defaultdict(list)  # by region and node
         self._turns: Counter[str] = Counter()  # by region, how often the node that takes its requests has failed
+        self._relayed_until = defaultdict[str, float](lambda: -math.inf)
         self._keeps_up_until: dict[str, float] = {}
         self._lags: dict[str, str] = {}  # by home, which log its last attempt has waited for
         self._routes: tuple[object, ...] = ()
@@ -172,16 +175,16 @@ class HomeForwarder:
         """The home's answer. None: there is none, and it may have acted on the request."""
         nodes, turn = () if self._tunnelled(home) else self._homes.regions().get(home, ()), self._turns[home]
         if nodes:
-            named = f"{home}/{request.node}"
-            entry = named if named in nodes and not turn else nodes[turn % len(nodes)]
+            named, is_direct = f"{home}/{request.node}", trio.current_time() >= self._relayed_until[home]
+            entry = named if named in nodes and is_direct else nodes[turn % len(nodes)]
             outcome = await self._remote.ask(entry, AT_HOME, msgspec.msgpack.encode(request), seconds)
             if outcome.data is not None:
                 result = RESULTS.decode(outcome.data)
                 if result.leaders is not None and self.leaders.learn(home, result.leaders):
-                    self._turns[home] = 0
+                    self._relayed_until[home] = -math.inf
                     self._route()
                 return result
-            self._turns[home] = turn + 1
+            self._turns[home], self._relayed_until[home] = turn + 1, trio.current_time() + RELAYED_SECONDS
         elif self.leaders.learn(home, ()):
             self._lags.pop(home, None)
             self._route()

@@ -75,7 +75,7 @@ class RegionLogs:
         self._store, self._arrivals, self._coordination, self._remote = store, arrivals, coordination, remote
         self._homes, self._data_nodes = homes, partial(homes.data_nodes, homes.region)
         self._reached: dict[int, int] = {}  # a majority and the leaders of the time have had these
-        self._turns = WeakValueDictionary[frozenset[int], trio.Lock]()  # by the origins of a region's leaders
+        self._turns = WeakValueDictionary[frozenset[int], trio.Lock]()  # by the origins that are awaited
         self._far: tuple[int, frozenset[int]] = 0, frozenset()  # other regions' origins, among so many
         remote.instant_servers[FRONTIER] = self._serve_frontier
         remote.servers[REACH] = self._serve_reach
@@ -120,7 +120,7 @@ class RegionLogs:
         if not frontier.beyond(self._reached).positions:
             return True
         # One log batch usually brings what several callers wait for, so the first of them asks for all.
-        turn = self._turns.setdefault(frozenset(frontier.leaders), trio.Lock())
+        turn = self._turns.setdefault(frozenset(frontier.positions), trio.Lock())
         with trio.move_on_at(deadline):
             async with turn:
                 confirmed = await self._confirm(frontier.beyond(self._reached), level, deadline)

@@ -35,7 +35,7 @@ from everwrite.server.requests.homes.forwarding.traces import trace_for
 from everwrite.server.requests.rpc.rpc import no_answer, seconds_until
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
+    from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
     from everwrite.server.requests.homes.home_table import HomeTable
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.reply_recovery import ReplyRecovery
@@ -202,8 +202,13 @@ class HomeServer:
             return Result(Status.RUNNING)
         if not result.replies:
             return result
-        # Without leaders nobody has written since, and this node has the writes that it has answered.
-        frontier = await self._logs.frontier(attempt.level, trio.current_time()) or self._logs.own()
+        if self._coordination.holds_all_keys:
+            # Without a leader, this node still has all that preceded the commands that it has run.
+            frontier: Frontier | None = await self._logs.frontier(attempt.level, -math.inf) or self._logs.own()
+        else:
+            frontier = await self._logs.frontier(attempt.level, deadline)
+        if frontier is None:
+            return Result(Status.RUNNING)
         return replace(result, frontier=frontier, congested=self._is_congested(trio.current_time(), attempt.region))
 
     async def _inquire(self, asked: Inquiry, deadline: float) -> Result:

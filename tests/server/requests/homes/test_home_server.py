@@ -1,0 +1,56 @@
+"""The frontier that a home sends with its replies."""
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import trio
+import trio.testing
+
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.wire.request_kinds import AT_HOME, SESSION
+from everwrite.server.requests.homes.forwarding.frontiers import Frontier
+from everwrite.server.requests.homes.forwarding.messages import RESULTS, Inquiry, Origin, Run, Status
+from everwrite.server.requests.homes.forwarding.server import HomeServer
+
+OWN, WHOLE = Frontier({1: 10}), Frontier({1: 10, 2: 20})
+
+
+class Logs:
+    of_leaders = None
+
+    def own(self):
+        return OWN
+
+    async def frontier(self, *_):
+        return self.of_leaders
+
+    async def reach(self, *_):
+        return True
+
+
+async def run_command(*_):
+    return b"reply"
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_reply_waits_for_a_silent_leader_only_if_that_has_other_keys(is_sharded):
+    logs, remote = Logs(), SimpleNamespace(servers={SESSION: run_command})
+    coordination = SimpleNamespace(node="n", holds_all_keys=not is_sharded)
+    server = HomeServer(None, coordination, remote, None, logs, None, lambda *_: False)
+
+    async def ask(request):
+        result = RESULTS.decode(await remote.servers[AT_HOME](msgspec.msgpack.encode(request), 5))
+        return result.status, result.replies, result.frontier
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.run)
+            await trio.testing.wait_all_tasks_blocked()
+            first = await ask(Run("n", 7, "away", Level.LOCAL_QUORUM, Origin(), b"command", Frontier(), None, []))
+            assert first == ((Status.RUNNING, b"", Frontier()) if is_sharded else (Status.RAN, b"reply", OWN))
+            logs.of_leaders = WHOLE
+            assert await ask(Inquiry("n", 7, 1.0, False, 0, 0, 0, 0, [])) == (Status.RAN, b"reply", WHOLE)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
