@@ -23,8 +23,8 @@ from everwrite.server.requests.connections.client cimport (
 from everwrite.server.requests.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER,
     FLAG_ASK, FLAG_CALL, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, buffer_reset,
-    has_sequel, input_clear, input_drop, input_waiting, is_dead, is_open, is_parked, is_skipped, monotonic_ns,
-    must_wait, output_retract, output_waiting,
+    has_sequel, input_clear, input_drop, input_waiting, is_bound, is_dead, is_open, is_parked, is_skipped,
+    monotonic_ns, must_wait, output_retract, output_waiting,
 )
 from everwrite.server.requests.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
 from everwrite.server.requests.connections.counts cimport count_call, note_command
@@ -75,7 +75,7 @@ cdef enum:
     # The clock is looked at after so many commands, and after each that may take long.
     COMMANDS_PER_LOOK = 16
     HANDED_BYTES_MAX = 1 << 20          # arguments of one command that goes up to Python
-    UNITING_TIMEOUTS = 3                # request timeouts; two homes become one within them
+    UNITING_TIMEOUTS = 6                # request timeouts, for which a script waits until two homes are one
     CHAINED_BYTES_MAX = 1024            # of a subscription command; a longer one may have a name that is refused
 
 
@@ -126,7 +126,10 @@ cdef bint _waits_for_keys(Executor executor, Connection* c, int level) noexcept 
     """Let a command that was rolled back wait for its undeclared keys. False: its time is up."""
     if not executor.script_scope.crosses:
         return executor.script_scope.fetch(c, level)
-    if c.disk.since_ns and monotonic_ns() > c.disk.since_ns + UNITING_TIMEOUTS * executor.levels.patience(c):
+    if is_bound(c):
+        return_batch(c, BATCH_NOT_SERVED)   # it waits at its sender, where it holds up no other client
+        return True
+    if c.disk.since_ns and monotonic_ns() > c.disk.since_ns + UNITING_TIMEOUTS * executor.levels.timeout_ns:
         return False
     return executor.disk_waits.park_reserved(c)
 

@@ -32,7 +32,7 @@ cdef class KeyAdmission:
             homes = KEYS_AWAY if self.order_home > HOME_HERE else KEYS_ADMITTED
         else:
             homes = self._judge_homes(command, p, use) if self.levels.home_count else KEYS_ADMITTED
-        if use != NULL and use.chosen and use.writes and self.may_cross_orders():
+        if use != NULL and use.writes and self.may_cross_orders():
             if self.levels.notes_crossing(use.call.database, use.key):
                 return KEYS_CROSS_ORDERS
         if homes != KEYS_CROSS_HOMES and self._exceeds_level(c, command, p, use):

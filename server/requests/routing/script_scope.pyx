@@ -87,8 +87,6 @@ cdef class ScriptScope(KeyScope):
             return OTHER_LEVEL
         if verdict == KEYS_MOVING:
             return MOVING
-        if verdict == KEYS_CROSS_ORDERS:
-            self.stale = self.crosses = True
         return NULL
 
     cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil:
@@ -100,6 +98,8 @@ cdef class ScriptScope(KeyScope):
             self._trace(&key, writes, 0)
         if verdict == KEYS_UNFETCHED:
             self._note_use(key)
+        elif verdict == KEYS_CROSS_ORDERS:
+            self.stale = self.crosses = True
         return verdict
 
     cdef void use_all(self, int database) noexcept nogil:
@@ -134,7 +134,7 @@ cdef class ScriptScope(KeyScope):
         if verdict == KEYS_AWAY:
             raise CommandError("CROSSSLOT the target key's home is another region, or is changing; nothing was done")
         self.note_session(name, False)
-        return not (self.stale if verdict == KEYS_UNFETCHED else self.lacks)
+        return not (self.stale if verdict == KEYS_UNFETCHED else self.lacks or self.crosses)
 
     cdef void _note_use(self, Slice key) noexcept with gil:
         """Make the run stale unless the key was fetched. It goes on, to find further keys."""

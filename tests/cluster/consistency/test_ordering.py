@@ -143,19 +143,23 @@ def test_status_names_the_cost_and_its_advice_ends_it(lab):
 
 
 @pytest.mark.slow
-def test_a_script_that_writes_an_undeclared_key_of_another_home_is_ordered_with_it(lab):
-    first, second, _ = lab.regions
+@pytest.mark.parametrize(
+    ("sender", "use", "reply"),
+    [
+        (0, "redis.call('SELECT', 5) return redis.call('LPOP', KEYS[1])", b"ticket"),
+        (2, "return redis.call('MOVE', KEYS[1], 5)", 0),
+    ],
+)
+def test_a_script_that_writes_an_undeclared_key_of_another_home_is_ordered_with_it(lab, sender, use, reply):
+    (first, second, _), client, key = lab.regions, lab.clients()[sender], f"tickets:{sender}"
     for which, region in (("all", first), ("5", second)):
         words = "home", "move", "--ordered", which, region
         eventually(lambda words=words: operate(lab, first, *words, check=False).returncode == 0, seconds=60)
-    take = "redis.call('INCR', KEYS[1]) redis.call('SELECT', 5) return redis.call('LPOP', 'tickets')"
     with redis.Redis(HOST, lab.port(second), db=5) as other:
-        other.rpush("tickets", "one", "two")
-        eventually(lambda: lab.client(first).eval("redis.call('SELECT', 5) return redis.call('LLEN', 'tickets')", 0))
-        assert lab.client(first).eval(take, 1, "takers") == b"one"
-        assert {each["region"] for each in homes(lab, first)} == {first}
-        assert other.lpop("tickets") == b"two"
-    assert lab.client(first).get("takers") == b"1"
+        other.rpush(key, "ticket")
+    assert client.eval(f"redis.call('INCR', KEYS[1]) {use}", 1, key) == reply
+    assert {each["region"] for each in homes(lab, first)} == {first}
+    assert client.get(key) == b"1"
 
 
 @pytest.mark.slow
