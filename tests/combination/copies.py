@@ -13,6 +13,8 @@ from tests.combination.tables.commands import TYPES
 from tests.combination.tables.data import REGIONAL_DATABASES
 
 REDIS_TYPES = ("string", "map", "set", "sequence", "sorted set", "stream", "json")
+# The checks judge what a restore has done, also amid faults and with empty databases.
+LENIENT = "--allow-inexact", "--allow-empty"
 
 
 def url(node):
@@ -46,9 +48,11 @@ def result_of(said):
 
 
 def check_named(run, tool, place, keys, said):
-    """A tool that leaves out keys of a place must have named them."""
+    """A tool must have moved the keys of a place to another database, or have named them as left out."""
     result = result_of(said)
     gaps = [gap for gap in result["gaps"] if place.database in gap["databases"]]
+    if any((each["region"], each["database"]) == (place.region, place.database) for each in result["moved"]):
+        return
     named = tuple(gap["prefix"].encode() for gap in gaps if gap["instance"] == (place.region or "*"))
     for key in sorted(key for key in keys if not key.startswith(named)):
         run.report("tools do their whole job", f"{tool}, {place}", f"{key[:80]!r} is left out, and not named")
@@ -66,7 +70,9 @@ def _check_restored(run, path, region, before, idle):
     regional += [f"buckets.{prefix}" for prefix in run.plan.regional_prefixes]
     if scopes := [f"{each}.scope=regional" for each in regional]:
         run.cluster.must("config", "set", *scopes, at=reference)
-    run.cluster.must("restore", path, "--no-config", f"--from-region={region}", "--existing=replace", at=reference)
+    run.cluster.must(
+        "restore", path, "--no-config", f"--from-region={region}", "--existing=replace", *LENIENT, at=reference
+    )
     for place in run.places(region):
         copy = read_database(reference, place.database)
         compare(run, "backup", place, before[place], copy, idle=idle)
@@ -84,7 +90,7 @@ def check_export(run, path, region, before, said):
     for place in {*run.places()} - {*run.places(region)}:
         check_named(run, "export", place, before[place], said)
     reference = _empty_reference(run)
-    run.cluster.must("import", path, f"--to={url(reference)}")
+    run.cluster.must("import", path, f"--to={url(reference)}", "--overwrite", "--allow-inexact")
     for place in run.places(region):
         copy = read_database(reference, place.database)
         expected = {}

@@ -13,7 +13,7 @@ def follow_and_cut_over(run, rng, fault):
     nodes = ",".join(f"{HOST}:{node.redis_port}" for node in cluster.up(region))
     with redis_server(cluster.folder, "--repl-diskless-sync-delay", "0") as redis:
         target = f"redis://{HOST}:{redis.port}"
-        arguments = ["export", f"--from={nodes}", f"--to={target}", "--output=json"]
+        arguments = ["export", f"--from={nodes}", f"--to={target}", "--output=json", "--allow-inexact"]
         export = Background(
             [*arguments, "--follow"], cluster.folder, cluster.new_path("export").name, python=cluster.python
         )

@@ -315,7 +315,7 @@ def test_residency_and_erasures_stay_in_force(expected: dict[str, Any], tmp_path
         # The restore brings the deleted key back, and must skip the erased ones.
         assert send(allowed, "DEL eu:before") == [1]
         options = "--existing=overwrite", residency.key_option(tmp_path), f"--node={HOST}:{allowed.http_port}"
-        run_cli("restore", "encrypted", *options, cwd=tmp_path)
+        run_cli("restore", "encrypted", "--from-region=a", *options, cwd=tmp_path)
         eventually(regions[0].quiet)
         for node in nodes:
             await_transcript(node, expected["residency"]["transcripts"][node.name])
@@ -332,7 +332,7 @@ def test_encrypted_backup_is_restored(expected: dict[str, Any], tmp_path: Path) 
     with running_node(tmp_path, "--durability=os", "--region=a") as node:
         options = "--no-config", residency.key_option(tmp_path), f"--node={HOST}:{node.wait_ready().http_port}"
         ownership.operate(node, "config set buckets.local:.scope=regional")
-        run_cli("restore", "encrypted", *options, cwd=tmp_path)
+        run_cli("restore", "encrypted", "--from-region=a", *options, cwd=tmp_path)
         assert mismatches(node, expected["residency"]["backup"]) == []
 
 

@@ -14,8 +14,10 @@ import trio
 from everwrite.errors import ConfigError, StorageError
 from everwrite.server.common.util.cadence import next_beat, next_poll
 
-__all__ = ["UNTIL_WOKEN", "LongOperation", "Runner"]
+__all__ = ["ABANDONED", "UNTIL_WOKEN", "LongOperation", "Runner"]
 
+# In `waiting_for`, with the next step.
+ABANDONED: Final = "an operator"
 UNTIL_WOKEN: Final = math.inf
 POLL_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 5.0

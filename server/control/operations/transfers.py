@@ -15,19 +15,18 @@ from msgspec.structs import replace
 
 from everwrite.errors import ConfigError, EverwriteError, ServerError
 from everwrite.replica.store import take_timestamp
+from everwrite.server.control.operations.backup_schedules import BackupSchedules
 from everwrite.server.control.operations.forgotten_deletes import ForgottenDeletes
 from everwrite.server.control.operations.resumption import COORDINATING
-from everwrite.server.control.operations.runner import UNTIL_WOKEN, LongOperation, Runner
+from everwrite.server.control.operations.runner import ABANDONED, UNTIL_WOKEN, LongOperation, Runner
 from everwrite.server.control.operations.transfer_records import Kind, Progress, Transfer, TransferRecords
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.connections.client import Client
 
-__all__ = ["ABANDONED", "NodeState", "TransferHost", "Transfers"]
+__all__ = ["NodeState", "TransferHost", "Transfers"]
 
-# In `waiting_for`, with the next step.
-ABANDONED: Final = "an operator"
 POLL_SECONDS: Final = 0.2
 # For the nodes that report to learn of a new claim.
 FENCE_SECONDS: Final = 5.0
@@ -72,7 +71,8 @@ class Transfers:
         self.records = TransferRecords(store, host.written)
         self.forgotten = ForgottenDeletes(store)
         self._attached: dict[int, tuple[Client, str, int]] = {}
-        self.runners = _Imports(self), _Exports(self), _Restores(self)
+        self.schedules = BackupSchedules(store, f"{host.region}/{host.node}", host.written)
+        self.runners = _Imports(self), _Exports(self), _Restores(self), self.schedules
 
     async def begin(self, transfer: Transfer) -> Transfer:
         """Begin a run, and fence the earlier one. Raises `ConfigError` if it conflicts with another transfer."""

@@ -13,6 +13,7 @@ from everwrite.crdt.database_keys import DATABASES, database_number
 from everwrite.errors import ConfigError, EverwriteError, ServerError
 from everwrite.server.commands.handlers.flush_history import recent_flushes
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word
+from everwrite.server.control.operations.backup_schedules import Turn
 from everwrite.server.control.operations.transfer_records import Progress, Survey, Transfer
 
 if TYPE_CHECKING:
@@ -67,6 +68,8 @@ def transfer_commands(transfers: Transfers, store: Database, access: Access) -> 
                     if transfer.checkpoint not in ("", f"everwrite:{transfer.kind}:{transfer.subject}"):
                         raise CommandError("ERR the checkpoint is not that of this transfer")
                     return later(client, partial(begin, transfer))
+                case "turn", bytes(text) if "export" in kinds:
+                    return int(transfers.schedules.report(msgspec.json.decode(text, type=Turn)))
                 case "attach", bytes(name), bytes(number):
                     transfers.attach(client, checked(shown(name)), integer(number))
                 case "report", bytes(name), bytes(number), bytes(text):

@@ -73,6 +73,12 @@ class Scope:
     spares: Callable[[int, bytes], bool] | None = None
     # By database, the `Flush.client_region` of each flush that is being undone.
     flushed_in: Mapping[int, Collection[str]] = field(default_factory=dict)
+    # The prefix is a whole key.
+    is_key: bool = False
+
+    def leaves_out(self, database: int, key: bytes) -> bool:
+        """Whether a key with the prefix is outside the scope."""
+        return (self.is_key and key != self.prefix) or bool(self.spares and self.spares(database, key))
 
 
 @dataclass
@@ -217,14 +223,17 @@ class KeyWriter:
         return batches_of(live, lambda each: len(each[1]), BATCH_BYTES, BATCH_COMMANDS)
 
     def _keys(self, image: Image, database: int) -> Iterator[_Found]:
-        keys, spares = image.keys_of(database, self.scope.region, self.scope.prefix), self.scope.spares
+        scope = self.scope
+        keys = image.keys_of(database, scope.region, scope.prefix)
         keys = (each for each in keys if each[1] not in self._erased) if self._erased else keys
         keys = (each for each in keys if each[1] not in self._spared) if self._spared else keys
-        return (each for each in keys if not spares(database, client_key(each[1]))) if spares else keys
+        if scope.spares or scope.is_key:
+            return (each for each in keys if not scope.leaves_out(database, client_key(each[1])))
+        return keys
 
     def _existing(self, database: int) -> Iterator[bytes]:
-        keys, spares = self._client_of(database).keys(self.scope.prefix), self.scope.spares
-        return (key for key in keys if not (spares and spares(database, key)))
+        keys = self._client_of(database).keys(self.scope.prefix)
+        return (key for key in keys if not self.scope.leaves_out(database, key))
 
     def _had(self, image: Image, database: int, *, or_unheld: bool = True) -> Callable[[bytes], bool]:
         """A test for whether the image has a client's key, unexpired; `or_unheld`: or does not cover it."""

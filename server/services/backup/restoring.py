@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
@@ -204,7 +204,6 @@ def catch_up(nodes: Nodes, target: Layout) -> list[str]:
 class Result:
     """What a restore has written. `users_kept`: the cluster has other users of these names.
 
-    `other_regions`: by database, the regions whose regional keys the backup also has. `lagging`: see `catch_up`.
     `unrepaired`: the keys in which the backup mixes the histories of two owners.
     """
 
@@ -215,8 +214,6 @@ class Result:
     indexes: AddedIndexes = field(default_factory=AddedIndexes)
     users: list[bytes] = field(default_factory=list)
     users_kept: list[bytes] = field(default_factory=list)
-    other_regions: dict[int, list[str]] = field(default_factory=dict)
-    lagging: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)  # this and `gaps`: see `RestoreCoverage`
     gaps: list[Gap] = field(default_factory=list)
     unflushed: bool = False  # keys were left out, because residency rules kept them from the undone flush
@@ -243,11 +240,13 @@ class Restore:
     entry: Entry
     at_ms: int
     scope: Scope
+    # Is told, before any change, of data that would be missing, doubled or revived. It may raise.
+    refuse: Callable[[str], None]
     existing: Existing = "refuse"
     config: bool | None = None
     # Only count the keys.
     dry_run: bool = False
-    # Let "replace" delete keys although it restores none.
+    # Go on although no key is restored.
     allow_empty: bool = False
     # The operator has chosen the scope's region, so the backup must know it.
     needs_region: bool = False
@@ -288,7 +287,7 @@ class Restore:
         if config is None:
             config = whole and not is_source(target, [self.entry])
         keepers = regional_prefixes(nodes.settings()).values()
-        result = Result(writer.counts, lagging=lagging)
+        result = Result(writer.counts)
         with rebuilt(download, self.entry, self.at_ms, operation.progress) as image, ExitStack() as registered:
             download.resumable = False  # a refusal leaves no plaintext behind
             if self.needs_region and self.scope.region not in {*image.regions, *keepers}:
@@ -298,20 +297,23 @@ class Restore:
             result.unflushed = bool(unflushed) and any(key in unflushed for _, key, _ in writer.keys(image))
             rules = EffectiveRules(ClusterState(nodes.settings(), target.regions))
             covered = RestoreCoverage(image.coverage, rules, self.scope, in_place=is_source(target, [self.entry]))
-            result.warnings, result.gaps, spared = covered.warnings, covered.gaps, unflushed | covered.foreign
+            result.gaps, spared = covered.gaps, unflushed | covered.foreign
             orders = {*erasures_of(nodes), *recorded_erasures(download.repository, image)}
             writer.leave_out(image, orders, spared, covered.unknown)
-            if found and self.existing == "replace" and not self.allow_empty and not writer.has_live_keys(image):
+            if not self.allow_empty and not writer.has_live_keys(image):
                 raise BackupError(
-                    f"the backup has no keys to restore as of {iso_time(self.at_ms)}, so --existing replace would only "
-                    "delete keys; nothing was changed. Check --prefix (which is not a pattern) and --database, choose "
+                    f"the backup has no keys to restore as of {iso_time(self.at_ms)}: "
+                    f"{'; '.join([*self._why_empty(image, writer), *covered.warnings])}. Nothing was changed: choose "
                     "another time from `everwrite backups list`, or add --allow-empty"
-                    + "".join(f". Note that {each}" for each in covered.warnings)
                 )
-            result.other_regions = self._other_regions(image)
             result.unrepaired = [*map(client_key, image.unrepaired(writer.keys(image)))]
             self._check_scopes(image, nodes, adds_settings=config)
             residency.check(image, self.scope, spared, keeps_rules=self.config is not False)
+            if covered.gaps and covered.warnings:
+                self.refuse("; ".join(covered.warnings))
+            else:
+                result.warnings += covered.warnings
+            self._check_exact(image, result, lagging)
             capacity = Capacity(partial(_send, lambda each: sender_of(client_of(each))), result.warnings.append)
             if capacity.is_blind and not self.allow_eviction and _has_evicting_limit(nodes):
                 raise BackupError(
@@ -380,12 +382,44 @@ class Restore:
                 "the restore with --existing keep, or accept that with --allow-eviction"
             )
 
-    def _other_regions(self, image: Image) -> dict[int, list[str]]:
-        found, others = {}, [region for region in image.regions if region != self.scope.region]
+    def _why_empty(self, image: Image, writer: KeyWriter) -> Iterator[str]:
+        scope = self.scope
+
+        def has_keys(number: int) -> bool:
+            keys = image.keys_of(number, scope.region, scope.prefix)
+            return any(not scope.leaves_out(number, client_key(key)) for _, key, _ in keys)
+
+        if any(writer.keys(image)):
+            yield "those that match have expired since"
+        elif writer.counts.erased:
+            yield "those that match have been erased since"
+        else:
+            yield "none matches" + " (--prefix and --key take no patterns)" * bool({*scope.prefix} & {*b"*?["})
+        for number in range(DATABASES):
+            if number not in scope.databases and has_keys(number):
+                yield f"database {number} has some"
+        yield from self._other_regions(image)
+
+    def _other_regions(self, image: Image) -> Iterator[str]:
+        others = [region for region in image.regions if region != self.scope.region]
         for number in self.scope.databases:
             if regions := [region for region in others if image.regional_scopes(number, region, self.scope.prefix)]:
-                found[number] = regions
-        return found
+                yield (
+                    f"database {number} has regional keys, and the backup also has the keys of {', '.join(regions)}: "
+                    "restore each region at one of its nodes, and name it with --from-region"
+                )
+
+    def _check_exact(self, image: Image, result: Result, lagging: list[str]) -> None:
+        # A flush spares the regional keys of other regions.
+        for text in () if self.scope.flushed_in else self._other_regions(image):
+            (result.warnings.append if self.needs_region else self.refuse)(text)
+        if mixed := result.unrepaired:
+            self.refuse(
+                f"the backup mixes a former home's late writes into {plural(len(mixed), 'key')}, such as "
+                f"{shown_key(mixed[0])}: choose a time after their repair, or a backup of another region"
+            )
+        if lagging:
+            self.refuse(f"writes of {', '.join(lagging)} that have not arrived yet will merge with the restored keys")
 
     def _check_scopes(self, image: Image, nodes: Nodes, *, adds_settings: bool) -> None:
         """Raise `BackupError` if one region's keys would be shared with all regions."""

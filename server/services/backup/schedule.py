@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -84,11 +85,17 @@ def preview_retention(nodes: Nodes, repository: Repository, retention: Retention
 
 
 def keep_backing_up(
-    nodes: Nodes, repository: Repository, plan: BackupPlan, observer: Observer, stop: threading.Event
+    nodes: Nodes,
+    repository: Repository,
+    plan: BackupPlan,
+    observer: Observer,
+    stop: threading.Event,
+    on_attempt: Callable[[str], object] = bool,
 ) -> None:
     """Follow the plan until `stop` is set or an exception interrupts it, and continue where an earlier call ended.
 
-    Raises an `EverwriteError` if it cannot start. Later failures are reported and retried.
+    Raises an `EverwriteError` if it cannot start. Later failures are reported and retried. `on_attempt` gets
+    the failure of each backup, or an empty text.
     """
     layout = nodes.layout()
     repository.prepare(layout.cluster)
@@ -113,6 +120,7 @@ def keep_backing_up(
                     repository.prepare(nodes.layout().cluster)
                     taken = _back_up(nodes, repository, lock, plan, observer, archiver, full=full).backup
                     interval = min(plan.every_seconds, BACKOFF.longest if taken.is_unfilled else math.inf)
+                    on_attempt("")
                     due_at, full, retries = now + interval, False, 0
                     retry_at = time.monotonic() + min(BACKOFF.first, plan.every_seconds) / 5
                 except EverwriteError as error:
@@ -120,6 +128,7 @@ def keep_backing_up(
                         raise
                     # Another incremental backup would share the damaged object.
                     full |= isinstance(error, CorruptionError)
+                    on_attempt(str(error))
                     pause = BACKOFF.delay(retries)
                     observer.warning(f"the backup failed, and is retried in {pause:g} s: {error}")
                     retry_at, retries = time.monotonic() + pause, retries + 1

@@ -3,57 +3,71 @@
 from __future__ import annotations
 
 import zlib
-from functools import lru_cache, partial
+from collections.abc import Sequence
+from functools import partial
 from typing import BinaryIO, Final
 
 from everwrite.server.control.operations.transfer_records import Activity
 from everwrite.server.tools.transfer.connection import Connection
 
-__all__ = ["activity_of", "count_writes", "file_activity", "is_unchanged", "is_write", "was_written"]
+__all__ = [
+    "activity_of",
+    "count_writes",
+    "file_activity",
+    "is_unchanged",
+    "is_write",
+    "may_have_deleted",
+    "was_written",
+]
 
-# The writes of Redis and Valkey that the command table lacks.
-_OTHER_WRITES: Final = "delex", "expiremember", "hgetdel", "hgetex", "hsetex", "msetex", "xackdel", "xdelex"
+# These change no key, or only move it between shards.
+_NO_KEY_WRITES: Final = "function", "ft.", "_ft.", "search.", "migrate", "restore-asking"
+# A replica receives each expiry of a key or a field as one of these.
+_EXPIRIES: Final = "cmdstat_del", "cmdstat_unlink", "cmdstat_hdel"
 
 
-@lru_cache(1024)
-def is_write(name: str) -> bool:
-    """Whether a command changes keys. `name` is as in INFO commandstats, such as "xgroup|create"."""
-    # The command table is slow to import.
+def is_write(server: Connection, name: str) -> bool:
+    """Whether a command of a server changes keys. `name` is as in INFO commandstats, such as "xgroup|create"."""
+    if name.startswith(_NO_KEY_WRITES):
+        return False
+    if server.write_commands is not None:
+        return name in server.write_commands
+    # The user may not run COMMAND. The command table is slow to import.
     from everwrite.server.commands.handlers.command_table import TABLE
 
-    if name.startswith(("function", "ft.", "migrate", "restore-asking")):
-        return False
-    rows = (row for row in TABLE if name in (row.name, row.name.partition("|")[0]))
-    return name in _OTHER_WRITES or any("write" in row.flags for row in rows)
+    rows = [row for row in TABLE if name in (row.name, row.name.partition("|")[0])]
+    return any("write" in row.flags for row in rows) if rows else "|" not in name
 
 
-def count_writes(commandstats: dict[str, str]) -> int:
-    """The calls of write commands in the fields of INFO commandstats."""
+def count_writes(server: Connection, fields: dict[str, str]) -> int:
+    """The calls of write commands among the fields of a server's INFO."""
     total = 0
-    for field, text in commandstats.items():
+    for field, text in fields.items():
         calls = text.removeprefix("calls=").partition(",")[0]
-        if calls.isdigit() and is_write(field.removeprefix("cmdstat_").lower()):
+        if field.startswith("cmdstat_") and calls.isdigit() and is_write(server, field.partition("_")[2].lower()):
             total += int(calls)
     return total
 
 
 def activity_of(server: Connection) -> Activity | None:
-    """None if the server does not count its commands."""
+    """None if the server does not count its commands. The deletes at a replica are left out: see `may_have_deleted`."""
     # The first INFO is itself among the counted commands.
     run_id = server.info(b"server").get("run_id", "") if server.server_info else ""
     if not run_id or not (commandstats := server.info(b"commandstats")):
         return None
     if "everwrite_version" in server.server_info:
-        return Activity(run_id, count_writes(commandstats), is_complete=False)
+        return Activity(run_id, count_writes(server, commandstats), is_complete=False)
     persistence = server.info(b"persistence")
     unsaved, saved_at = persistence.get("rdb_changes_since_last_save", ""), persistence.get("rdb_last_save_time", "")
+    is_primary = server.info(b"replication").get("role") == "master"
+    counted = {field: text for field, text in commandstats.items() if is_primary or field not in _EXPIRIES}
     return Activity(
         run_id,
-        count_writes(commandstats),
+        count_writes(server, counted),
         int(unsaved) if unsaved.isdigit() else -1,
         int(saved_at) if saved_at.isdigit() else 0,
         # A replica loads snapshots without any command.
-        is_complete=server.info(b"replication").get("role") == "master",
+        is_complete=is_primary,
     )
 
 
@@ -65,19 +79,30 @@ def file_activity(file: BinaryIO) -> Activity:
     return Activity(f"{file.tell()}-{checksum:08x}")
 
 
-def was_written(before: Activity | None, after: Activity | None) -> bool:
-    """Whether a write has changed the server in between. A worker that polls an empty queue does not count."""
-    if before is None or after is None or before.run_id != after.run_id or before.writes == after.writes:
-        return False
-    return after.unsaved < 0 or (before.unsaved, before.saved_at) != (after.unsaved, after.saved_at)
+def was_written(before: Sequence[Activity], after: Sequence[Activity]) -> bool:
+    """Whether a write has changed one of the servers in between. A worker that polls an empty queue does not count."""
+    return any(
+        old.run_id == new.run_id and old.writes != new.writes and (new.unsaved < 0 or _has_changed(old, new))
+        for old, new in zip(before, after, strict=False)
+    )
 
 
-def is_unchanged(before: Activity, after: Activity | None) -> bool:
-    """Whether it is certain that only expiry has changed the server's keys in between."""
-    if after is None or not (before.is_complete and after.is_complete):
-        return False
+def may_have_deleted(before: Sequence[Activity], after: Sequence[Activity]) -> bool:
+    """Whether a replica has changed in between. Unless it `was_written`, that was by deletes or by expiry."""
+    return any(not new.is_complete and _has_changed(old, new) for old, new in zip(before, after, strict=False))
+
+
+def _has_changed(before: Activity, after: Activity) -> bool:
+    return (before.unsaved, before.saved_at) != (after.unsaved, after.saved_at)
+
+
+def is_unchanged(before: Sequence[Activity], after: Sequence[Activity]) -> bool:
+    """Whether it is certain that only expiry has changed the servers' keys in between."""
     # CONFIG RESETSTAT resets `writes`, and a snapshot resets `unsaved`.
-    has_saved = before.saved_at != after.saved_at
-    return (before.run_id, before.writes) == (after.run_id, after.writes) and (
-        has_saved or before.unsaved == after.unsaved
+    return len(before) == len(after) > 0 and all(
+        old.is_complete
+        and new.is_complete
+        and (old.run_id, old.writes) == (new.run_id, new.writes)
+        and (old.saved_at != new.saved_at or old.unsaved == new.unsaved)
+        for old, new in zip(before, after, strict=True)
     )

@@ -17,7 +17,8 @@ CHECKPOINT_PREFIX: Final = b"everwrite:import:"
 EXPORT_CHECKPOINT: Final = b"everwrite:export:checkpoint"
 # The prefixes of the keys in database 0 that are no data.
 OWN_KEYS: Final = CHECKPOINT_PREFIX, EXPORT_CHECKPOINT
-_VERSION: Final = 1
+# Version 2 has `shards`, without which release 0.6 would follow only the first.
+_VERSION: Final = 2
 
 
 class Position(msgspec.Struct, kw_only=True):
@@ -27,7 +28,7 @@ class Position(msgspec.Struct, kw_only=True):
     `applied` and `sent` name.
     """
 
-    version: int = _VERSION
+    version: int = 1
     # Tells the writes of two processes apart.
     run: str = ""
     # The target held no other keys, so those that the source lacks may be deleted.
@@ -44,6 +45,14 @@ class Position(msgspec.Struct, kw_only=True):
     evicted: dict[str, int] = {}
     # See `IndexTransfer.copy`.
     indexes: list[tuple[int, bytes]] = []
+    # Of Redis Cluster: see `Source.layout`, and the streams of the primaries after the first.
+    layout: int = 0
+    shards: list[Position] = []
+
+    @property
+    def streams(self) -> list[Position]:
+        """For each server, the position whose `replication_id`, `applied`, `sent` and `database` are that server's."""
+        return [self, *self.shards]
 
 
 class Checkpoint:
@@ -65,7 +74,7 @@ class Checkpoint:
 
     def save(self, position: Position) -> None:
         """Store a position. Raises ServerError if another process has changed or deleted the checkpoint."""
-        position.run = self._run
+        position.run, position.version = self._run, _VERSION if position.shards else 1
         value = msgspec.json.encode(position)
         if value == self._stored:
             return

@@ -19,11 +19,13 @@ from everwrite.server.tools.transfer.scope import EVERYTHING, Scope
 
 __all__ = [
     "ONLY_IN_TARGET",
+    "TOLERANCE_MS",
     "TTLS_DIFFER",
     "batches",
     "difference",
     "differences",
     "lasts_until",
+    "library_name",
     "server_differences",
     "verify_libraries",
 ]
@@ -31,7 +33,7 @@ __all__ = [
 ONLY_IN_TARGET: Final = "only in the target"
 TTLS_DIFFER: Final = "the TTLs differ"
 # Redis 6 reports and replicates TTLs as durations, and the two sides have their own clocks.
-_TOLERANCE_MS: Final = 2000
+TOLERANCE_MS: Final = 2000
 _BATCH_KEYS: Final = 500
 
 
@@ -53,7 +55,7 @@ def differences(
             for copy in copies:
                 if reason := difference(batch[copy.key], copy, now_ms):
                     yield batch[copy.key], reason
-        yield from _others(target, seen, scope)
+        yield from _others(target, seen, scope, report)
 
 
 def server_differences(
@@ -83,7 +85,7 @@ def server_differences(
                     reason = reason or difference(entry._replace(value=b""), copy._replace(value=b""), now_ms)
                 if reason:
                     yield entry, reason
-        yield from _others(target, seen, scope)
+        yield from _others(target, seen, scope, report)
 
 
 def _copies(target: Scanner, database: int, keys: list[bytes], large: dict[bytes, bytes] | None) -> list[Entry]:
@@ -92,12 +94,13 @@ def _copies(target: Scanner, database: int, keys: list[bytes], large: dict[bytes
     return [Entry(database, key, None) for key in keys]
 
 
-def _others(target: Scanner, seen: KeySet, scope: Scope) -> Iterator[tuple[Entry, str]]:
+def _others(target: Scanner, seen: KeySet, scope: Scope, report: Report) -> Iterator[tuple[Entry, str]]:
     for database, keys in target.key_batches():
         now_ms = int(time.time() * 1000)
         others = [key for key in seen.add_new(database, keys) if scope.has(database, key)]
-        for copy in target.read_present(database, others):
-            if reason := difference(absent := Entry(database, copy.key, None), copy, now_ms):
+        for copy in target.read_present(database, others, {}):
+            absent = Entry(database, copy.key, None)
+            if not report.has_skipped(absent) and (reason := difference(absent, copy, now_ms)):
                 yield absent, reason
 
 
@@ -116,7 +119,7 @@ def _paged_difference(
     try:
         for one, other in BY_NAME[kind].paired(*readers):
             page = entry._replace(value=one)
-            if holds(page) and (reason := _value_difference(one, other, int(time.time() * 1000) + _TOLERANCE_MS)):
+            if holds(page) and (reason := _value_difference(one, other, int(time.time() * 1000) + TOLERANCE_MS)):
                 break
         else:
             return ""
@@ -128,22 +131,26 @@ def _paged_difference(
             raise
         reason = f"it has changed during the comparison: {error}"
     # It may have expired between two pages.
-    return "" if 0 < entry.expiry_ms <= time.time() * 1000 + _TOLERANCE_MS else reason
+    return "" if 0 < entry.expiry_ms <= time.time() * 1000 + TOLERANCE_MS else reason
 
 
 def verify_libraries(codes: Iterable[bytes], target: Scanner, report: Report) -> None:
     """Report the function libraries that the target lacks."""
     wanted = set(codes)
     for code in {code for each in target.servers() for code in wanted.difference(each.libraries().values())}:
-        name = re.search(rb"name=(\w+)", code)
-        report.differ(None, f"the function library {name[1].decode() if name else ''} is missing or differs")
+        report.differ(None, f"the function library {library_name(code).decode()} is missing or differs")
+
+
+def library_name(code: bytes) -> bytes:
+    """The name in the first line of a function library."""
+    return found[1] if (found := re.search(rb"name=(\w+)", code)) else b""
 
 
 def difference(source: Entry, target: Entry, now_ms: int) -> str:
     """How two entries of a key differ; empty if they do not. What has expired, or is about to, may be absent."""
     if source.value == target.value and source.expiry_ms == target.expiry_ms:
         return ""
-    soon_ms = now_ms + _TOLERANCE_MS
+    soon_ms = now_ms + TOLERANCE_MS
     if source.value is None or target.value is None:
         present = target if source.value is None else source
         if present.value is None or lasts_until(present) <= soon_ms:
@@ -173,4 +180,4 @@ def lasts_until(entry: Entry) -> float:
 
 
 def _same_expiry(one_ms: int, other_ms: int) -> bool:
-    return bool(one_ms) == bool(other_ms) and abs(one_ms - other_ms) <= _TOLERANCE_MS
+    return bool(one_ms) == bool(other_ms) and abs(one_ms - other_ms) <= TOLERANCE_MS

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any, Final, Self
 
 import hiredis
@@ -298,9 +298,11 @@ class Connection:
     @cached_property
     def in_cluster_mode(self) -> bool:
         """Whether the server is a node of Redis Cluster, whose commands cannot span slots."""
-        if not self.server_info or "everwrite_version" in self.server_info:
-            return False
-        return self.info(b"cluster").get("cluster_enabled") == "1"
+        if not self.server_info:
+            # Unlike INFO, this needs no right.
+            [hello] = self.pipeline([(b"HELLO", b"2")])
+            return isinstance(hello, list) and (b"mode", b"cluster") in pairwise(hello)
+        return "everwrite_version" not in self.server_info and self.info(b"cluster").get("cluster_enabled") == "1"
 
     def is_at_least(self, redis: tuple[int, int], valkey: tuple[int, int] = (0, 0)) -> bool | None:
         """Whether the server has the commands of this version; None if it does not tell. A probe would be an error."""
@@ -315,6 +317,16 @@ class Connection:
     def has_field_ttls(self) -> bool:
         """Whether the server may have HPEXPIREAT and HPEXPIRETIME."""
         return self.is_at_least((7, 4), (9, 0)) is not False
+
+    @cached_property
+    def write_commands(self) -> frozenset[str] | None:
+        """The commands that the server flags as writes, also as "xgroup|create" and "xgroup"; None if it refuses."""
+        [rows] = self.pipeline([(b"COMMAND",)])
+        if not isinstance(rows, list):
+            return None
+        rows += [child for row in rows for children in row[9:10] for child in children]
+        names = {row[0].decode(errors="replace").lower() for row in rows if b"write" in row[2]}
+        return frozenset(names | {name.partition("|")[0] for name in names})
 
     @property
     def sketch_hashes(self) -> str:

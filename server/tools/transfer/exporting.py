@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import os
 import tempfile
+from contextlib import closing
 from pathlib import Path
 from typing import BinaryIO
 
+from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import ConfigError, EverwriteError, StorageError
 from everwrite.server.commands.rdb.files import FileWriter
 from everwrite.server.commands.rdb.values import Unsupported
 from everwrite.server.commands.types.form_table import type_of
+from everwrite.server.tools.transfer.all_regions import AllRegions
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.indexes import read_indexes
 from everwrite.server.tools.transfer.key_set import KeySet
 from everwrite.server.tools.transfer.preflight import check_readable
 from everwrite.server.tools.transfer.report import Report
-from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.source_coverage import await_coverage
 
 __all__ = ["export_file"]
@@ -31,13 +33,13 @@ def export_file(source: Endpoint, path: Path, version: int | None, report: Repor
     path = path.resolve()
     if path.exists() and not path.is_file():
         raise ConfigError(f"{path} is not a regular file")
-    with Connection(source, report.notify) as connection:
+    with Connection(source, report.notify) as connection, closing(AllRegions(connection, report)) as keys:
         partial: Path | None = None
         try:
             descriptor, name = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)
             partial = Path(name)
             with os.fdopen(descriptor, "w+b") as file:
-                version = _write(Scanner(connection, report), file, version, report)
+                version = _write(keys, file, version, report)
                 file.flush()
                 os.fsync(descriptor)
             partial.replace(path)
@@ -51,10 +53,11 @@ def export_file(source: Endpoint, path: Path, version: int | None, report: Repor
     return version
 
 
-def _write(source: Scanner, file: BinaryIO, version: int | None, report: Report) -> int:
+def _write(source: AllRegions, file: BinaryIO, version: int | None, report: Report) -> int:
     check_readable(source)
     writer = FileWriter(file, version)
-    await_coverage(source.connection, report)
+    if coverage := await_coverage(source.connection, report, report.refuse, is_export=True):
+        source.add_others(coverage, range(DATABASES))
     report.begin("exporting")
     for name, code in source.libraries().items():
         try:
@@ -63,7 +66,7 @@ def _write(source: Scanner, file: BinaryIO, version: int | None, report: Report)
         except Unsupported as error:
             report.skip(None, f"the function library {name.decode(errors='replace')}: {error}")
     for index in read_indexes(source.connection, report) or ():
-        report.warn(f"the search index {index} is left out: only an export with --to carries definitions")
+        report.refuse(f"the search index {index} is left out: only an export with --to carries definitions")
     # A scan repeats keys when a partition moves, and Redis refuses a file that has a key twice.
     with KeySet() as seen:
         for database, keys in source.key_batches():

@@ -21,7 +21,7 @@ from everwrite.server.tools.transfer.connection import Connection, is_unknown_co
 from everwrite.server.tools.transfer.report import Report
 from everwrite.util.quantities import plural
 
-__all__ = ["DEFINES_INDEX", "IndexTransfer", "read_indexes", "warn_of_saved_indexes"]
+__all__ = ["DEFINES_INDEX", "IndexTransfer", "check_saved_indexes", "read_indexes"]
 
 # RediSearch replicates these under several names, such as FT._CREATEIFNX.
 DEFINES_INDEX: Final = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP)")
@@ -35,10 +35,10 @@ _NO_ALIASES: Final = "any aliases of search indexes are left out: repeat FT.ALIA
 _ALIASES_SINCE: Final = 8, 10
 
 
-def warn_of_saved_indexes(count: int, report: Report) -> None:
-    """Say that the indexes in an RDB file are left out."""
+def check_saved_indexes(count: int, report: Report) -> None:
+    """Refuse an RDB file with indexes, which would be left out."""
     if count:
-        report.warn(
+        report.refuse(
             f"the file defines {plural(count, 'search index', 'search indexes')}, which only a running server can "
             "describe: name that as the source, or repeat FT.CREATE after the import"
         )
@@ -65,12 +65,12 @@ def read_indexes(
 ) -> dict[IndexName, Described | None] | None:
     """A server's indexes. None stands for the list, or for a definition, that it refuses.
 
-    The reason goes to `on_unreadable`, or else becomes a warning.
+    The reason goes to `on_unreadable`, or else to `Report.fall_short`.
     """
     if not _has_search(server):
         return {}
     client, found = _client(server), dict[IndexName, Described | None]()
-    on_unreadable = on_unreadable or report.warn
+    on_unreadable = on_unreadable or report.fall_short
     try:
         # RediSearch has indexes only in database 0, but lists them in each.
         names = client.names(*(server.databases if client.is_everwrite else [0]))
@@ -217,7 +217,7 @@ class IndexTransfer:
             reason = "the target cannot index that database"
         else:
             return [_client(each) for each in self.targets]
-        self._report.warn(f"the search index {index} is left out: {reason}")
+        self._report.fall_short(f"the search index {index} is left out: {reason}")
         return []
 
     def _put(self, target: IndexClient, index: IndexName, arguments: list[bytes], *, replace: bool) -> bool:

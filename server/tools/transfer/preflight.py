@@ -51,12 +51,12 @@ _NEWER: Final = ("hpexpire", "function", "xinfo", "xpending")
 
 
 def check_source(source: Connection, report: Report, *, follow: bool) -> None:
-    """Raise ConfigError for a server that holds no data, and warn of what an import would miss or disturb."""
+    """Raise ConfigError for a server that holds no data or stale data, and warn of what an import would disturb."""
     server, replication = source.info(b"server"), source.info(b"replication")
     if "sentinel" in (server.get("redis_mode"), server.get("server_mode")):
         raise ConfigError(f"{source.endpoint} is a Sentinel: name the primary, which SENTINEL MASTERS shows")
     if replication.get("master_link_status") == "down":
-        report.warn("the source is a replica that is disconnected from its primary, so its data may be stale")
+        report.refuse(f"{source.endpoint} is a replica that has lost its primary, so its data may be stale")
     if follow and "min_slaves_good_slaves" in replication:
         report.warn("the importer counts toward the source's min-replicas-to-write, but cannot take over from it")
 

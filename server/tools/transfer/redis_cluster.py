@@ -1,4 +1,4 @@
-"""The primaries of a Redis Cluster that a live export writes to, and reading keys from them."""
+"""The primaries of a Redis Cluster and reading keys from them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import SLOTS
 
-__all__ = ["ClusterScanner", "Primaries", "Primary", "hides_shards", "is_redirection"]
+__all__ = ["ClusterScanner", "Primaries", "Primary", "Shard", "hides_shards", "is_redirection"]
 
 T = TypeVar("T")
 
@@ -41,12 +41,19 @@ def hides_shards(server: Connection) -> bool:
     return any("CROSSSLOT" in str(each) for each in replies)
 
 
-class Primary(Connection):
-    """A connection that raises ConnectionLostError instead of retrying, since another node may have its slots now."""
+class Shard(Connection):
+    """A connection to the primary of some `slots`."""
 
     def __init__(self, endpoint: Endpoint, notify: Callable[[str], None], slots: Iterable[int] = ()) -> None:
         super().__init__(endpoint, notify)
         self.slots = frozenset(slots)
+
+
+class Primary(Shard):
+    """Raises ConnectionLostError instead of retrying, since another node may have its slots now. Has one database."""
+
+    def __init__(self, endpoint: Endpoint, notify: Callable[[str], None], slots: Iterable[int] = ()) -> None:
+        super().__init__(endpoint, notify, slots)
         self.databases = [0]
 
     def attempts(self) -> Iterator[int]:
@@ -65,17 +72,18 @@ class Primaries:
     """The primaries of the cluster that `seed` belongs to, as of the last `refresh`. A proxy counts as the only one.
 
     Attributes:
-        all: In the order of their lowest slots.
+        all: Connections of the class `kind`, in the order of their lowest slots.
+        identity: The lowest ID of a node.
         layout: A checksum of how the slots are divided, which a failover does not change.
     """
 
-    def __init__(self, seed: Connection) -> None:
-        self.all: list[Primary] = []
-        self.layout = 0
-        self._seed = seed
+    def __init__(self, seed: Connection, kind: type[Shard] = Primary) -> None:
+        self.all: list[Shard] = []
+        self.identity, self.layout = "", 0
+        self._seed, self._kind = seed, kind
         self._known = [(seed.endpoint.host, seed.endpoint.port)]
         self._turns = count()
-        self._owners: list[Primary] = []
+        self._owners: list[Shard] = []
 
     def refresh(self) -> None:
         """Close the connections, and find the primaries anew. Raises ConnectionLostError unless they have all slots."""
@@ -83,7 +91,7 @@ class Primaries:
         slots: dict[tuple[str, int], list[int]] = {}
         for first, last, addresses in (ranges := self._read_slots()):
             slots.setdefault(addresses[0], []).extend(range(first, last + 1))
-        found = [self._connection(address, its) for address, its in slots.items()]
+        found = [self._kind(self._endpoint(address), self._seed.notify, its) for address, its in slots.items()]
         owners = {slot: each for each in found for slot in each.slots}
         if len(owners) < SLOTS:
             raise ConnectionLostError(f"{self._seed.endpoint}: {SLOTS - len(owners):,} slots have no primary")
@@ -96,15 +104,15 @@ class Primaries:
         for each in self.all:
             each.close()
 
-    def owner(self, key: bytes) -> Primary:
+    def owner(self, key: bytes) -> Shard:
         """The primary that serves a key."""
         return self._owners[key_slot(key)]
 
     def scatter(
-        self, items: Sequence[T], key_of: Callable[[T], bytes], run: Callable[[Primary, list[T]], Iterable[Any]]
+        self, items: Sequence[T], key_of: Callable[[T], bytes], run: Callable[[Shard, list[T]], Iterable[Any]]
     ) -> list[Any]:
         """Have `run` give one result for each of a primary's items, and return all results in the order of `items`."""
-        places: dict[Primary, list[int]] = {}
+        places: dict[Shard, list[int]] = {}
         for at, item in enumerate(items):
             places.setdefault(self.owner(key_of(item)), []).append(at)
         results: dict[int, Any] = {}
@@ -112,19 +120,22 @@ class Primaries:
             results.update(zip(its, run(primary, [items[at] for at in its]), strict=True))
         return [results[at] for at in range(len(items))]
 
-    def _connection(self, address: tuple[str, int], slots: Iterable[int] = ()) -> Primary:
+    def _endpoint(self, address: tuple[str, int]) -> Endpoint:
         seed = self._seed.endpoint
-        return Primary(replace(seed, host=address[0], port=address[1], tls_alias=seed.host), self._seed.notify, slots)
+        return replace(seed, host=address[0], port=address[1], tls_alias=seed.host)
 
     def _read_slots(self) -> list[tuple[int, int, list[tuple[str, int]]]]:
         """The ranges of slots, each with its primary and replicas. The nodes take turns, since one may be cut off."""
         if not self._seed.in_cluster_mode:
             return [(0, SLOTS - 1, self._known[:1])]
         for turn in islice(self._turns, len(self._known)):
-            node = self._connection(address := self._known[turn % len(self._known)])
+            node = Primary(self._endpoint(address := self._known[turn % len(self._known)]), self._seed.notify)
             try:
                 with suppress(ConnectionLostError):
-                    return _ranges(node.call(b"CLUSTER", b"SLOTS"), address[0])
+                    reply = node.call(b"CLUSTER", b"SLOTS")
+                    ids = (name for _, _, *nodes in reply for each in nodes for name in each[2:3])
+                    self.identity = min(ids, default=b"").decode()
+                    return _ranges(reply, address[0])
             except ValueError, TypeError, LookupError, AttributeError:
                 raise ProtocolError(f"{node.endpoint}: the reply to CLUSTER SLOTS is malformed") from None
             finally:
@@ -148,7 +159,7 @@ def _ranges(reply: Any, asked_host: str) -> list[tuple[int, int, list[tuple[str,
 
 
 class ClusterScanner(Scanner):
-    """Reads the keys of all `primaries`. Raises ConnectionLostError after a failover or a resharding."""
+    """Reads the keys of all `primaries`. A failover or a resharding makes it raise."""
 
     def __init__(self, seed: Connection, primaries: Primaries, report: Report) -> None:
         super().__init__(seed, report)
@@ -161,6 +172,10 @@ class ClusterScanner(Scanner):
     def servers(self) -> list[Scanner]:
         """One for each primary."""
         return [Scanner(each, self._report) for each in self._primaries.all]
+
+    def libraries(self) -> dict[bytes, bytes]:
+        """Those of any primary."""
+        return {name: code for each in self.servers() for name, code in each.libraries().items()}
 
     def key_batches(self, databases: Sequence[int] | None = None) -> Iterator[tuple[int, list[bytes]]]:
         """Those of one primary after the other."""

@@ -30,7 +30,7 @@ REPORT_SECONDS = 1.0
 _PATIENCE_SECONDS: Final = 3.0
 _LEASES: Final = ("none", "deletes", "all", "copy")
 _MISSING_GUARDS: Final = {
-    "import": "it cannot be cancelled, and does not notice keys that an application has written",
+    "import": "it cannot be cancelled, and does not notice what an application deletes, or writes while it runs",
     "export": "it cannot be cancelled, and a later --flush does not notice that the target is in use",
     "restore": "it cannot be cancelled, and does not notice a running import",
 }
@@ -85,6 +85,11 @@ class Registration:
     def id(self) -> str:
         """As `everwrite operations` shows it; empty until the run has begun."""
         return self._run[0].decode() if self._run else ""
+
+    @property
+    def run(self) -> int:
+        """The timestamp at which the run began; 0 until then."""
+        return int(self._run[1]) if self._run else 0
 
     def begin(self, *attached: Connection, deletes: bool = False, evicts: bool = False, checkpoint: str = "") -> None:
         """Begin a run, whose fence closes the `attached` connections. Raises ConfigError for a conflict."""

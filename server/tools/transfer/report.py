@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from everwrite.errors import ConfigError
 from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.values import Entry
 
@@ -26,11 +27,11 @@ def _unknown() -> None:
 class Report:
     """Counters that a progress display may read from another thread. Messages go to `notify` as they occur.
 
-    With `quiet`, warnings are only collected.
+    With `quiet`, warnings are only collected. With `allow_inexact`, `refuse` and `fall_short` only warn.
     """
 
-    def __init__(self, notify: Callable[[str], None], *, quiet: bool = False) -> None:
-        self._quiet = quiet
+    def __init__(self, notify: Callable[[str], None], *, quiet: bool = False, allow_inexact: bool = False) -> None:
+        self._quiet, self._allow_inexact = quiet, allow_inexact
         self.notify = notify
         self.phase = "connecting"
         # "file", "psync", "scan" or "feed".
@@ -48,7 +49,9 @@ class Report:
         self.warnings: list[str] = []
         # The `Gap`s of an Everwrite source, as JSON objects.
         self.gaps: list[dict[str, Any]] = []
-        self._unfinished = False
+        # The databases of other regions that an export has given other numbers, as JSON objects.
+        self.moved: list[dict[str, Any]] = []
+        self._unfinished: set[str] = set()
         self._seen: set[int] = set()
         self._started = time.monotonic()
 
@@ -77,8 +80,22 @@ class Report:
 
     def fail(self, text: str) -> None:
         """Report that the transfer is unfinished, for a reason that a later run may not have."""
-        self._unfinished = True
-        self._list("unfinished", None, text)
+        if text not in self._unfinished:
+            self._unfinished.add(text)
+            self._list("unfinished", None, text)
+
+    def refuse(self, text: str) -> None:
+        """Raise ConfigError, before the first change, because data would be missing, doubled or revived."""
+        if not self._allow_inexact:
+            raise ConfigError(f"{text}. Nothing was changed; to go on anyway, add --allow-inexact")
+        self.warn(text)
+
+    def fall_short(self, text: str) -> None:
+        """As `refuse`, for what shows only after the first change: the transfer goes on, and fails at its end."""
+        if self._allow_inexact:
+            self.warn(text)
+        else:
+            self.fail(f"{text}. To accept that, add --allow-inexact")
 
     def warn(self, text: str) -> None:
         """Report, once, something that is no failure."""

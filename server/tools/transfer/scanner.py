@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, Final
 
@@ -49,30 +49,30 @@ class Scanner:
     def key_batches(self, databases: Sequence[int] | None = None) -> Iterator[tuple[int, list[bytes]]]:
         """Batches of keys with their database, without checkpoints. A key may occur twice."""
         for database in self.connection.databases if databases is None else databases:
-            for page in self._scan(database):
+            for page in self.scan(database):
                 if keys := [key for key in page if database or not key.startswith(OWN_KEYS)]:
                     yield database, keys
 
     def checkpoints(self) -> set[bytes]:
         """The keys of the checkpoints of imports."""
-        return {key for keys in self._scan(0, b"MATCH", CHECKPOINT_PREFIX + b"*") for key in keys}
+        return {key for keys in self.scan(0, b"MATCH", CHECKPOINT_PREFIX + b"*") for key in keys}
 
     def streams(self) -> Iterator[tuple[int, bytes]]:
         """The database and key of each stream."""
         for database in self.connection.databases:
-            for keys in self._scan(database, b"TYPE", b"stream", count=PAGE_ITEMS):
+            for keys in self.scan(database, b"TYPE", b"stream", count=PAGE_ITEMS):
                 yield from ((database, key) for key in keys)
 
     def filters(self) -> Iterator[Entry]:
         """The Bloom filters, without their values. A server without that module is not scanned."""
         [modules] = self.connection.pipeline([(b"INFO", b"modules")])
         for database in self.connection.databases if isinstance(modules, bytes) and b"name=bf," in modules else ():
-            for keys in self._scan(database, b"TYPE", redis_bloom.TYPE_NAME.encode(), count=PAGE_ITEMS):
+            for keys in self.scan(database, b"TYPE", redis_bloom.TYPE_NAME.encode(), count=PAGE_ITEMS):
                 yield from (Entry(database, key, None) for key in keys)
 
     def skip_filters(self) -> None:
         """Report all Bloom filters as left out, ahead of a copy that would meet them one by one."""
-        for entry in self.filters():
+        for entry in (entry for each in self.servers() for entry in each.filters()):
             self._report.skip(entry, redis_bloom.NOT_CONVERTIBLE)
 
     def groups(self, database: int, key: bytes) -> list[Group]:
@@ -106,7 +106,8 @@ class Scanner:
             self._report.notify(f"{self.connection.endpoint} may have failed over or restarted; scanning again")
         raise ServerError(f"{self.connection.endpoint}: the server keeps changing during a scan; name a single server")
 
-    def _scan(self, database: int, *options: bytes, count: int = _SCAN_KEYS) -> Iterator[list[bytes]]:
+    def scan(self, database: int, *options: bytes, count: int = _SCAN_KEYS) -> Iterator[list[bytes]]:
+        """The pages of a SCAN with these options."""
         for process in self._until_one_process():
             cursor = b""
             while cursor != b"0" and (not cursor or process == self.connection.process()):
@@ -121,30 +122,30 @@ class Scanner:
                     break
                 yield keys
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self, databases: Sequence[int] | None = None) -> Iterator[Entry]:
         """All keys with their values, once each. This is no snapshot."""
         with KeySet() as seen:
-            for database, keys in self.key_batches():
+            for database, keys in self.key_batches(databases):
                 yield from (
                     each for each in self.read(database, seen.add_new(database, keys)) if each.value is not None
                 )
 
-    def delete_keys(self, databases: Sequence[int] | None = None) -> None:
-        """Like FLUSHDB, but in short steps, and the checkpoints stay."""
-        for database, keys in self.key_batches(databases):
+    def delete_keys(self, batches: Iterable[tuple[int, list[bytes]]] | None = None) -> None:
+        """Delete some `key_batches`, by default all. Unlike FLUSHDB it takes short steps, and the checkpoints stay."""
+        for database, keys in self.key_batches() if batches is None else batches:
             for reply in self.connection.pipeline([(b"DEL", key) for key in keys], database):
                 self.connection.checked(reply)
 
     def size(self) -> int:
         """The number of keys, roughly; 0 if it is unknown."""
-        fields = self.connection.info(b"keyspace").values()
+        fields = (field for each in self.servers() for field in each.connection.info(b"keyspace").values())
         return sum(int(each[5:].partition(",")[0]) for each in fields if each.startswith("keys="))
 
     def size_bytes(self) -> int | None:
         """The size of the server's data in its own format, roughly; None if it does not tell."""
         if "everwrite_version" in self.connection.server_info:
             return None  # a node's figures leave out the other shards
-        return int(self.connection.info(b"memory").get("used_memory", 0)) or None
+        return sum(int(each.connection.info(b"memory").get("used_memory", 0)) for each in self.servers()) or None
 
     def read(self, database: int, keys: Sequence[bytes], large: dict[bytes, bytes] | None = None) -> list[Entry]:
         """An entry for each key. It has no value if the key does not exist or cannot be read.
@@ -168,12 +169,14 @@ class Scanner:
         values |= self._collections(database, sizes, kinds)
         return [self.entry(database, key, values[key], expiry) for key, expiry in zip(keys, replies[1::2], strict=True)]
 
-    def read_present(self, database: int, keys: Sequence[bytes]) -> list[Entry]:
-        """As `read`, for keys that are not transferred. The value of a large or unreadable one is empty."""
+    def read_present(
+        self, database: int, keys: Sequence[bytes], large: dict[bytes, bytes] | None = None
+    ) -> list[Entry]:
+        """As `read`, for keys that are not transferred. The value of an unreadable one is empty."""
         report = self._report
         self._report = unreadable = Report(lambda _: None)
         try:
-            entries = self.read(database, keys, {})
+            entries = self.read(database, keys, large)
         finally:
             self._report = report
         return [each._replace(value=b"") if unreadable.has_skipped(each) else each for each in entries]

@@ -32,7 +32,7 @@ class Scope(NamedTuple):
     def has(self, database: int, key: bytes) -> bool:
         """Whether the source would list the key if it existed."""
         if self.slots is not None:
-            return database == 0 and key_slot(key) in self.slots
+            return key_slot(key) in self.slots
         coverage = self.coverage
         if (
             coverage is None

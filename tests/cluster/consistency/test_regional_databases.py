@@ -235,6 +235,7 @@ def test_an_import_fills_the_instance_of_its_node(lab: Lab, connect: Connect, tm
     everwrite("export", "dump.rdb", f"--from={east}", cwd=tmp_path)
     everwrite("import", "dump.rdb", f"--to={west}", "--verify", cwd=tmp_path)
     assert [connect(region).keys() for region in ("eu-west", "apac")] == [[b"job"], [b"other"]]
+    assert connect("eu-west", 15).keys() == [b"other"]
 
 
 def test_undoing_a_flushall_leaves_the_instances_of_other_regions_alone(lab: Lab, connect: Connect, tmp_path) -> None:
@@ -249,7 +250,7 @@ def test_undoing_a_flushall_leaves_the_instances_of_other_regions_alone(lab: Lab
     west.set("key", "new")
     eventually(lambda: not shared.exists("key"))
     undo = "restore", "backups", "--before-flush", "--existing=overwrite"
-    assert "also emptied database 1 of us-east" in run("eu-west", *undo)
+    assert "also emptied database 1 of us-east" in run("eu-west", *undo, "--allow-inexact")
     assert [each.get("key") for each in (east, west, shared)] == [None, b"new", b"old"]
     assert "eu-west" not in run("us-east", *undo, "--database=1")
     assert (east.get("key"), west.get("key")) == (b"old", b"new")
@@ -266,7 +267,9 @@ def test_a_backup_has_every_instance(lab: Lab, connect: Connect, tmp_path) -> No
     run(lab.port("us-east", "http"), "backup", "backups")
     west.delete("job")
     east.set("job", "newer")
-    assert "also has the keys of us-east" in run(lab.port("eu-west", "http"), "restore", "backups").stderr
+    with pytest.raises(AssertionError, match=r"also has the keys of us-east.*--from-region"):
+        run(lab.port("eu-west", "http"), "restore", "backups")
+    run(lab.port("eu-west", "http"), "restore", "backups", "--from-region=eu-west")
     assert (east.get("job"), west.get("job")) == (b"newer", b"west")
     with running_node(tmp_path) as node, node.client(db=1) as restored:
         run(node.http_port, "restore", "backups", "--from-region=us-east")

@@ -43,7 +43,8 @@ def test_regions_share_a_destination_and_the_status_names_the_one_that_is_missin
     eventually(lambda: not problems())
     assert "the whole cluster can be restored" in cluster.must("backups", "check", "shop")
     cluster.command("r0", 0, "DEL", "eu:1")
-    cluster.must("restore", "shop", "--existing=replace", at="r0")
+    assert cluster.tool("restore", "shop", "--existing=replace", at="r0")[0] == 1, "that backup lacks bucket us:"
+    cluster.must("restore", "shop", "--existing=replace", "--allow-inexact", at="r0")
     assert cluster.command("r0", 0, "GET", "eu:1") == cluster.command("r1", 0, "GET", "us:1") == b"value"
 
 
@@ -63,17 +64,22 @@ def test_the_backup_of_a_replaced_disk_displaces_no_complete_one(cluster):
     assert "restored 1 key" in cluster.must("restore", "shop", "--existing=replace", at="r2")
 
 
-def test_jobs_stay_in_their_region_and_an_export_names_those_of_the_others(cluster):
+def test_jobs_stay_in_their_region_and_an_export_brings_or_names_those_of_the_others(cluster):
     cluster.command("r0", 0, "RPUSH", "q:mail", "first")
     cluster.must("backup", "shop", at="r0")
     cluster.must("config", "set", "buckets.q:.scope=regional", "buckets.q:.keeper=r0", at="r0")
     cluster.command("r1", 0, "RPUSH", "q:mail", "second")
     cluster.command("r1", 0, "RPUSH", "q:pay", "third")
-    assert "left out as those of r0" in cluster.must("restore", "shop", "--existing=replace", "--allow-empty", at="r1")
+    restore = "restore", "shop", "--existing=replace", "--allow-empty"
+    assert cluster.tool(*restore, at="r1")[0] == 1
+    assert "left out as those of r0" in cluster.must(*restore, "--allow-inexact", at="r1")
     assert [cluster.command("r1", 0, "LRANGE", key, 0, -1) for key in ("q:mail", "q:pay")] == [[b"second"], [b"third"]]
 
     cluster.kill(cluster.nodes[2:])
     cluster.command("r1", 0, "SET", "login", 1)
-    result = result_of(cluster.must("export", "dump.rdb", f"--from={url(cluster.nodes[0])}", "--output=json"))
-    assert [(gap["prefix"], gap["instance"]) for gap in result["gaps"]] == [("q:", "r1"), ("q:", "r2")]
-    assert (result["keys"], result["warnings"][-1]) == (2, "the copy may lack the latest writes of r2")
+    export = "export", "dump.rdb", f"--from={url(cluster.nodes[0])}", "--output=json"
+    assert (cluster.tool(*export)[0] != 0, (cluster.folder / "dump.rdb").exists()) == (True, False)
+    result = result_of(cluster.must(*export, "--allow-inexact"))
+    assert [(gap["prefix"], gap["instance"]) for gap in result["gaps"]] == [("q:", "r2")]
+    assert (result["keys"], result["moved"]) == (4, [{"region": "r1", "database": 0, "to": 15}])
+    assert "the copy may lack the latest writes of r2" in result["warnings"]

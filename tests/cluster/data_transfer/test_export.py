@@ -75,11 +75,14 @@ def test_transactions_stay_whole_through_crashes_of_the_export_and_of_its_node(t
         assert "verified 24 keys: 0 differ" in everwrite(*arguments, cwd=tmp_path).stdout
 
 
-def test_a_target_gets_the_view_of_its_region(tmp_path):
+def test_a_target_gets_the_view_of_its_region_and_the_jobs_of_the_other(tmp_path):
     with redis_server(tmp_path) as target, client(target.port) as copy, running_lab(tmp_path, regions=2) as lab:
         east, west = lab.clients()
         arguments = ["export", f"--to={HOST}:{target.port}", f"--from={HOST}:{lab.port('eu-west')}"]
         east.set("jobs:old", 1)
+        everwrite(
+            "config", "set", "buckets.log.ordering=local", f"--node={HOST}:{lab.port('us-east', 'http')}", cwd=tmp_path
+        )
         with following(tmp_path, "export", arguments):
             assert copy.exists("jobs:old")
             # The stream's earlier entry arrives last.
@@ -97,5 +100,10 @@ def test_a_target_gets_the_view_of_its_region(tmp_path):
         refused = everwrite(*arguments[:2], f"--from={HOST}:{lab.port('us-east')}", cwd=tmp_path, check=False)
         assert "is a copy of eu-west" in refused.stderr
         result = json.loads(everwrite(*arguments, "--output=json", cwd=tmp_path).stdout)
-        assert [(gap["prefix"], gap["instance"]) for gap in result["gaps"]] == [("jobs:", "us-east")]
+        assert (result["gaps"], result["moved"]) == ([], [{"region": "us-east", "database": 0, "to": 15}])
         assert copy.lrange("jobs:new", 0, -1) == [b"west"]
+        with client(target.port, db=15) as moved:
+            assert (sorted(moved.keys()), moved.lrange("jobs:new", 0, -1)) == ([b"jobs:new", b"jobs:old"], [b"east"])
+            assert "database 0 are now in database 15" in everwrite(*arguments, "--verify-only", cwd=tmp_path).stdout
+            moved.delete("jobs:new")
+            assert "missing in the target" in everwrite(*arguments, "--verify-only", cwd=tmp_path, check=False).stderr

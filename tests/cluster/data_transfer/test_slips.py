@@ -26,7 +26,7 @@ IMPORTS = {
     "2 left running": "redis, follow, redis, finish, ended!closed or cancelled|taken over, cluster, retire",
     "2 run late": "redis, finish, cluster, follow!--overwrite",
     "2 cancelled": "redis, follow, cancel@other, ended!cancelled, redis, warned, flush, cluster",
-    "3 repeated": "redis, follow, stop, finish, finish, cluster, finish!--overwrite, finish@other!--overwrite",
+    "3 repeated": "redis, follow, stop, finish, finish, cluster, finish!--overwrite, finish@other!run twice",
     "3 skipped": "redis, follow, redis, stop, cluster, problem",
     "3 killed": "redis, follow, stop, redis, killed_finish, finish, cluster",
     "3 run late": "redis, follow, stop, cluster, straggler, finish!--overwrite",
@@ -128,7 +128,7 @@ class Operator:
             case "finish" | "restore":
                 self.run(*self.command(region), *["--verify"] * (name == "finish"), text=text)
             case "warned":
-                assert "unless you add --flush" in self.run(*self.command(), "--dry-run")
+                self.run(*self.command(), text="start over with --flush")
             case "flush" | "keep":
                 self.run(*self.command(region), "--flush" if name == "flush" else "--existing=keep", text=text)
             case "busy_finish":
@@ -155,7 +155,7 @@ class Operator:
                 self.new.flushall()
                 eventually(lambda: not self.lab.client(OTHER).dbsize())
             case "misplaced_restore":
-                assert f"also has the keys of {HOME}" in self.run(*self.command(OTHER))
+                self.run(*self.command(OTHER), text=f"also has the keys of {HOME}")
 
     def runs(self):
         survey = self.new.execute_command("EW.EXPORT" if self.tool == "export" else "EW.IMPORT", "SURVEY")

@@ -56,12 +56,12 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     assert ("names not listed: 1 of" in said, MARKER.decode() in said) == (True, False)
 
     warning = f"database 3, bucket eu: out of {OUTSIDE}"
-    exported = everwrite("export", "dump.rdb", f"--from=redis://{HOST}:{lab.port(OUTSIDE)}", cwd=lab.folder)
-    assert warning in exported.stdout + exported.stderr
+    exported = everwrite("export", "dump.rdb", f"--from={HOST}:{lab.port(OUTSIDE)}", cwd=lab.folder, check=False)
+    assert (warning in exported.stderr, (lab.folder / "dump.rdb").exists()) == (True, False)
     assert warning in tool(lab, OUTSIDE, "region", "converged")
     assert "converged up to" in tool(lab, FIRST, "region", "converged")
     assert warning in tool(lab, OUTSIDE, "backup", "partial")
-    assert warning in tool(lab, FIRST, "restore", "partial", "--existing=replace")
+    assert warning in tool(lab, FIRST, "restore", "partial", "--existing=replace", "--allow-inexact")
     assert first.get(KEY) == MARKER
     tool(lab, FIRST, "backup", "whole")
     assert "may not store" in tool(lab, OUTSIDE, "restore", "whole", "--existing=overwrite", check=False)

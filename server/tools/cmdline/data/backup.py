@@ -10,7 +10,7 @@ import re
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict
 from datetime import datetime
@@ -21,8 +21,9 @@ import click
 from click.core import ParameterSource
 
 from everwrite.crdt.database_keys import database_number, instance_id
-from everwrite.errors import BackupError, CorruptionError, EverwriteError, shown_key
+from everwrite.errors import BackupError, CorruptionError, EverwriteError
 from everwrite.server.common.util.addresses import normalize_address
+from everwrite.server.tools.cmdline.data.transfer import inexact_option
 from everwrite.server.tools.cmdline.support.login import login_options
 from everwrite.server.tools.cmdline.support.node_api import NodeAddress, node_session, redis_client, tls_prefix
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, Seconds, echo_line, output_option
@@ -123,14 +124,18 @@ def _is_online(ctx: click.Context, offline_form: str, online_form: str) -> bool:
     return online
 
 
-def _open(location: str, key_file: Path | None, reporter: _Reporter) -> Repository:
+def _opener(location: str, key_file: Path | None, reporter: _Reporter) -> Callable[[], Repository]:
+    """It reads the key only once, since the file may be a pipe."""
     from everwrite.server.services.backup.destinations import open_destination
     from everwrite.server.services.backup.encryption import EncryptionKey
     from everwrite.server.services.backup.repository import Repository
 
-    return Repository(
-        open_destination(location, reporter.warning), None if key_file is None else EncryptionKey.read(key_file)
-    )
+    key = None if key_file is None else EncryptionKey.read(key_file)
+    return lambda: Repository(open_destination(location, reporter.warning), key)
+
+
+def _open(location: str, key_file: Path | None, reporter: _Reporter) -> Repository:
+    return _opener(location, key_file, reporter)()
 
 
 @contextmanager
@@ -175,8 +180,8 @@ def _described(entry: Entry) -> dict[str, Any]:
 class _Reporter:
     """A `schedule.Observer` that prints results to standard output, and all else to standard error."""
 
-    def __init__(self, output: str) -> None:
-        self._output, self._line = output, ProgressLine()
+    def __init__(self, output: str, *, allow_inexact: bool = False) -> None:
+        self._output, self._line, self._allow_inexact = output, ProgressLine(), allow_inexact
         click.get_current_context().call_on_close(self._line.clear)
 
     def progress(self, activity: str, done: int, total: int) -> None:
@@ -186,6 +191,11 @@ class _Reporter:
     def warning(self, text: str) -> None:
         self._line.clear()
         echo_line(f"everwrite: warning: {text}", err=True)
+
+    def refuse(self, text: str) -> None:
+        if not self._allow_inexact:
+            raise BackupError(f"{text}. Nothing was changed; to go on anyway, add --allow-inexact")
+        self.warning(text)
 
     def result(self, content: dict[str, Any], *lines: str) -> None:
         self._line.clear()
@@ -223,6 +233,10 @@ class _Reporter:
     "--archive-interval", type=Seconds(1, 3600), default=1, show_default=True, metavar="DURATION",
     help="Pause between two copies of the log.",
 )  # fmt: skip
+@click.option(
+    "--standby", metavar="REGION",
+    help="Keep the schedule only while REGION's own command, which has the same DEST, is down or failing.",
+)  # fmt: skip
 @click.option("--verify", is_flag=True, help="Read each backup back and rebuild it, before old ones are deleted.")
 @click.option("--full", is_flag=True, help="Copy everything again, also what DEST has.")
 @click.option("--dry-run", is_flag=True, help="Check the cluster and DEST, and list what --keep would delete.")
@@ -244,6 +258,7 @@ def backup(
     keep: Retention | None,
     archive_log: bool,
     archive_interval: int,
+    standby: str | None,
     verify: bool,
     full: bool,
     dry_run: bool,
@@ -271,14 +286,18 @@ def backup(
             _tell_offline(db.backup(ctx.params["to"]), to, output)
         return
     from everwrite.server.services.backup.nodes import Nodes
-    from everwrite.server.services.backup.schedule import BackupPlan, back_up, keep_backing_up, preview_retention
+    from everwrite.server.services.backup.schedule import BackupPlan, back_up, preview_retention
+    from everwrite.server.tools.cmdline.data.shared_schedule import SharedSchedule
 
     if not archive_log and ctx.get_parameter_source("archive_interval") is ParameterSource.COMMANDLINE:
         raise click.UsageError("--archive-interval needs --archive-log")
     seconds = every or (DAY_SECONDS if archive_log else math.inf)
+    if standby is not None and seconds == math.inf:
+        raise click.UsageError("--standby needs --every or --archive-log")
     plan = BackupPlan(rate, full, verify, scratch, keep, seconds, archive_interval if archive_log else None)
     reporter = _Reporter(output)
-    repository = _open(path, key_file, reporter)
+    open_repository = _opener(path, key_file, reporter)
+    repository = open_repository()
     try:
         with _interrupted_by_sigterm(), node_session(address or "") as fetch:
             if dry_run:
@@ -288,7 +307,7 @@ def backup(
             elif seconds == math.inf:
                 back_up(Nodes(fetch), repository, plan, reporter)
             else:
-                keep_backing_up(Nodes(fetch), repository, plan, reporter, threading.Event())
+                SharedSchedule(Nodes(fetch), open_repository, reporter, address or "", standby).run(plan)
     except KeyboardInterrupt:
         if seconds == math.inf:
             reporter.warning("interrupted; the same command resumes the backup")
@@ -306,6 +325,7 @@ def backup(
 @click.option("--before-flush", is_flag=True, help="Undo the last FLUSHALL, or the last FLUSHDB in its database.")
 @_backup_option
 @click.option("--prefix", default="", help="Restore only the keys that begin with this text.")
+@click.option("--key", help="Restore only this key.")
 @click.option(
     "--database", "databases", type=click.IntRange(0, 15), multiple=True,
     help="Restore only this Redis database; can be repeated.",
@@ -319,8 +339,11 @@ def backup(
     help="If the cluster has keys within the prefix and databases: stop, keep them, overwrite those that the backup "
     "has, or also delete those that it lacks.",
 )  # fmt: skip
-@click.option("--allow-empty", is_flag=True, help="Let --existing replace delete keys although it restores none.")
+@click.option(
+    "--allow-empty", is_flag=True, help="Go on although no key is restored. --existing replace then only deletes."
+)
 @click.option("--allow-eviction", is_flag=True, help="Restore more than maxmemory holds, and let the cluster evict.")
+@inexact_option
 @click.option("--dry-run", is_flag=True, help="Rebuild the backup, count the keys that would change, and stop.")
 @click.option(
     "--config/--no-config", default=None,
@@ -348,11 +371,13 @@ def restore(
     before_flush: bool,
     backup_id: str | None,
     prefix: str,
+    key: str | None,
     databases: tuple[int, ...],
     from_region: str | None,
     existing: Existing,
     allow_empty: bool,
     allow_eviction: bool,
+    allow_inexact: bool,
     dry_run: bool,
     config: bool | None,
     redis: str | None,
@@ -397,21 +422,29 @@ def restore(
     if before_flush and at_ms is not None:
         raise click.UsageError("--before-flush excludes --at")
     address = address or ""
-    if not prefix and ctx.get_parameter_source("prefix") is ParameterSource.COMMANDLINE:
-        # Probably an unset shell variable.
-        raise click.BadParameter("it is empty; leave it out to restore all keys", param_hint="--prefix")
+    for name in "prefix", "key":
+        if not ctx.params[name] and ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            # Probably an unset shell variable.
+            raise click.BadParameter("it is empty; leave it out to restore all keys", param_hint=f"--{name}")
+    if key and prefix:
+        raise click.UsageError("--key excludes --prefix")
     tls = bool(tls_prefix(address)) or (redis or "").strip().lower().startswith("rediss://")
     try:
         redis = redis and normalize_address(redis, {"redis": 7379, "rediss": 7379})
     except ValueError as error:
         raise click.BadParameter(f"it {error}", param_hint="--redis") from None
-    reporter = _Reporter(output)
+    reporter = _Reporter(output, allow_inexact=allow_inexact)
     repository = _open(path, key_file, reporter)
     catalog = repository.catalog()
     with _interrupted_by_sigterm(), node_session(address) as fetch, ExitStack() as clients:
         nodes = Nodes(fetch)
         target = nodes.layout()
-        scope = Scope(sorted({*databases}) or range(16), os.fsencode(prefix), from_region or target.region)
+        scope = Scope(
+            sorted({*databases}) or range(16),
+            os.fsencode(key or prefix),
+            from_region or target.region,
+            is_key=bool(key),
+        )
         in_place = is_source(target, catalog.entries) and len(target.regions) > 1
         regional = regional_in(nodes.settings()) if in_place else []
         entries = catalog.entries
@@ -426,7 +459,7 @@ def restore(
             until_ms = [*flushes][-1].at_ms
             if regional:
                 spared = [number for number in regional if number in scope.databases and number not in databases]
-                _warn_of_instances(
+                _check_instances(
                     [*flushes][-1], spared if databases else [], scope.region, target.regions, at_ms, reporter
                 )
             spares, numbers, last = None, sorted({*databases}) or scope.databases, [*flushes][-1]
@@ -434,17 +467,26 @@ def restore(
                 prefixes = tuple(regional_prefixes(nodes.settings()))
                 spares = spared_by(last, scope.region, regional, prefixes)
                 unflushed = tuple(each for each in prefixes if any(spares(number, each) for number in numbers))
-                _warn_of_prefixes(unflushed, last.region, target.regions, at_ms, reporter)
+                _check_prefixes(unflushed, last.region, target.regions, at_ms, reporter)
             undone = {
                 number: {each.client_region for each in flushes if each.at_ms > at_ms and number in flushes[each]}
                 for number in (numbers if in_place else ())
             }
-            scope = Scope(numbers, scope.prefix, scope.region, spares, undone)
+            scope = Scope(numbers, scope.prefix, scope.region, spares, undone, scope.is_key)
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
         entry, at_ms = choose(catalog, backup_id, at_ms)
         job = Restore(
-            entry, at_ms, scope, existing, config, dry_run, allow_empty, from_region is not None, allow_eviction
+            entry,
+            at_ms,
+            scope,
+            reporter.refuse,
+            existing,
+            config,
+            dry_run,
+            allow_empty,
+            from_region is not None,
+            allow_eviction,
         )
         if backup_id is None:
             _explain_choice(entries, job, until_ms or math.inf, reporter, before_flush=before_flush)
@@ -471,16 +513,6 @@ def restore(
                 options += f" --from-region {from_region}" if from_region else ""
                 reporter.warning(f"the restore is incomplete; to finish, repeat it with {options}")
             raise
-    for number, regions in () if before_flush and in_place else result.other_regions.items():
-        reporter.warning(
-            f"database {number} has regional keys, and the backup also has the keys of {', '.join(regions)}: restore "
-            f"them with --database {number} at a node of each region, or choose one with --from-region"
-        )
-    if mixed := result.unrepaired:
-        reporter.warning(
-            f"the backup mixes a former home's late writes into {plural(len(mixed), 'key')}, such as "
-            f"{shown_key(mixed[0])}: choose a time after their repair, or a backup of another region"
-        )
     for text in result.warnings:
         reporter.warning(text)
     if result.unflushed:
@@ -488,19 +520,14 @@ def restore(
             f"residency rules kept keys from the flush, so they are unchanged; to restore them too, use --at "
             f"{iso_time(at_ms)} instead of --before-flush, in a region that stores them"
         )
-    if result.lagging:
-        regions_text = ", ".join(result.lagging)
-        reporter.warning(f"writes of {regions_text} that have not arrived yet will merge with the restored keys")
-    if not (result.keys.restored or result.keys.kept or result.keys.expired or result.keys.erased):
-        which = " with this prefix (which is not a pattern)" if prefix else ""
-        reporter.warning(f"the backup has no keys{which} at that time; --at chooses another")
     _tell_restored(reporter, entry, at_ms, result, dry_run=dry_run)
+    ctx.exit(int(bool(result.indexes.refused) and not allow_inexact))
 
 
 def _explain_choice(
     entries: list[Entry], job: Restore, wanted_ms: float, reporter: _Reporter, *, before_flush: bool
 ) -> None:
-    """Name a later backup that was passed over, and an earlier one with more writes. Raises `BackupError`."""
+    """Name a later backup that was passed over. Raises `BackupError` if another one has more writes."""
     from everwrite.server.services.backup.restoring import iso_time
     from everwrite.server.services.backup.selection import ahead_of, much_newer
 
@@ -513,25 +540,21 @@ def _explain_choice(
     def refusal(text: str, other: Entry) -> BackupError:
         return BackupError(f"{text}. Nothing was changed: choose one with {options(chosen)} or {options(other)}")
 
-    chosen, at_ms, existing = job.entry, job.at_ms, job.existing
+    chosen, at_ms = job.entry, job.at_ms
     if newer := much_newer(entries, chosen, job.scope, wanted_ms):
         text = (
             f"backup {chosen.backup.id} of {chosen.backup.region} fits these keys best, but ends at {iso_time(at_ms)}, "
             f"and backup {newer.backup.id} of {newer.backup.region} has a much newer state of some of them"
         )
-        if existing in ("replace", "overwrite"):
-            raise refusal(text, newer)
-        reporter.warning(text)
-    elif later := [each for each, _ in entries if at_ms < each.cut_ms < wanted_ms]:
+        raise refusal(text, newer)
+    if later := [each for each, _ in entries if at_ms < each.cut_ms < wanted_ms]:
         cause = "is incomplete" if later[-1].is_unfilled else f"has the keys of {later[-1].region}, which fit less well"
         reporter.warning(f"backup {later[-1].id} is newer, but {cause}; --backup chooses it")
     if found := ahead_of(entries, chosen, at_ms):
         text = (
             f"backup {chosen.backup.id} may lack writes of {', '.join(found[1])} that backup {found[0].backup.id} has"
         )
-        if existing == "replace":
-            raise refusal(text, found[0])
-        reporter.warning(text)
+        raise refusal(text, found[0])
 
 
 def _database_options(databases: tuple[int, ...]) -> str:
@@ -542,7 +565,7 @@ def _unless_all(databases: tuple[int, ...]) -> tuple[int, ...]:
     return databases if len(databases) < 16 else ()
 
 
-def _warn_of_instances(
+def _check_instances(
     flush: Flush, spared: list[int], region: str, regions: list[str], at_ms: int, reporter: _Reporter
 ) -> None:
     """Name the regional databases that undoing `flush` in `region` leaves out. `spared`: those of that region."""
@@ -550,26 +573,24 @@ def _warn_of_instances(
 
     for number, other in flushed_instances(flush, regions):
         if other != region:
-            reporter.warning(
+            reporter.refuse(
                 f"the flush also emptied database {number} of {other}: restore it with --at {iso_time(at_ms)} "
                 f"--database {number} at a node of {other}"
             )
     for number in spared if flush.database is None and not flush.databases else ():
-        reporter.warning(
+        reporter.refuse(
             f"regional database {number} is left out, because an earlier release did not record the region of the "
             f"flush: restore it with --at {iso_time(at_ms)} --database {number} at a node of that region"
         )
 
 
-def _warn_of_prefixes(
-    prefixes: tuple[bytes, ...], tag: int, regions: list[str], at_ms: int, reporter: _Reporter
-) -> None:
+def _check_prefixes(prefixes: tuple[bytes, ...], tag: int, regions: list[str], at_ms: int, reporter: _Reporter) -> None:
     """Name the regional prefixes that were flushed in another region, which has this `region_tag`."""
     from everwrite.server.services.backup.restoring import iso_time
 
     region = next((each for each in regions if instance_id(0, each) == tag), "a former region")
     for prefix in map(bytes.decode, prefixes):
-        reporter.warning(
+        reporter.refuse(
             f"the regional prefix {prefix} is left out, because the flush emptied that of {region}: restore it with "
             f"--at {iso_time(at_ms)} --prefix {prefix} at a node of {region}"
         )
@@ -618,7 +639,7 @@ def _before_last_flush(
 def _latest_time(
     catalog: Catalog, flushes: dict[Flush, tuple[int, ...]], existing: Existing, reporter: _Reporter
 ) -> int:
-    """The time to restore when the operator has named none. Warns of a flush before it, or raises `BackupError`."""
+    """The time to restore when the operator has named none. Refuses one that follows a flush."""
     from everwrite.server.services.backup.restoring import choose, describe_flush, iso_time, last_time_before
 
     at_ms = choose(catalog, None, None)[1]
@@ -626,9 +647,10 @@ def _latest_time(
         undo = f"--at {iso_time(last_time_before(catalog.entries, earlier[-1]))}"
         undo += _database_options(_unless_all(flushes[earlier[-1]]))
         text = f"the state as of {iso_time(at_ms)} follows the {describe_flush(earlier[-1])}; to undo that, use {undo}"
+        confirmation = f"confirm the later state with --at {iso_time(at_ms)}"
         if existing == "replace":
-            raise BackupError(f"{text}. Nothing was changed: confirm the later state with --at {iso_time(at_ms)}")
-        reporter.warning(text)
+            raise BackupError(f"{text}. Nothing was changed: {confirmation}")
+        reporter.refuse(f"{text}, or {confirmation}")
     return at_ms
 
 

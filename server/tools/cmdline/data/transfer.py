@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from everwrite.server.tools.transfer.connection import Endpoint
     from everwrite.server.tools.transfer.report import Report
 
-__all__ = ["export", "import_", "reporting", "source_of", "source_options"]
+__all__ = ["export", "import_", "inexact_option", "reporting", "source_of", "source_options"]
 
 SOURCE_PASSWORD_VARIABLE: Final = "EVERWRITE_SOURCE_PASSWORD"
 _PASSWORD_VARIABLES: Final = {"source": SOURCE_PASSWORD_VARIABLE, "target": "EVERWRITE_TARGET_PASSWORD"}
@@ -42,6 +42,11 @@ _REDIS_OPTIONS: Final = {
     "tls-cert": "Use TLS to the {side}, and present this client certificate.",
     "tls-key": "Private key of --{side}-tls-cert, unless that file contains it.",
 }
+
+
+inexact_option = click.option(
+    "--allow-inexact", is_flag=True, help="Warn instead of refusing if data may be missing, doubled or revived."
+)
 
 
 def _redis_options(side: str, command: Callable[..., None]) -> Callable[..., None]:
@@ -91,8 +96,9 @@ def _redis(url: str, option: str, side: str, password_file: Path | None, login: 
 @click.option("--scan", is_flag=True, help="Read the source with SCAN instead of PSYNC, so that it does not fork.")
 @click.option("--flush", is_flag=True, help="Delete all keys of the target, once the source is read. Never resumes.")
 @click.option("--dry-run", is_flag=True, help="Check the rights, read the source and count its keys; write nothing.")
-@click.option("--overwrite", is_flag=True, help="Also replace keys that an application has written since the import.")
+@click.option("--overwrite", is_flag=True, help="Also replace the keys and functions that this import has not written.")
 @click.option("--allow-eviction", is_flag=True, help="Import a cache although the target's maxmemory evicts keys.")
+@inexact_option
 @source_options
 @redis_node_option("target")
 @login_options
@@ -104,6 +110,7 @@ def import_(
     source_tls_ca: Path | None,
     source_tls_cert: Path | None,
     source_tls_key: Path | None,
+    allow_inexact: bool,
     output: str,
     **flags: bool,
 ) -> None:
@@ -112,9 +119,9 @@ def import_(
     Copies all databases and functions, and a server's search indexes, into a running cluster.
 
     SOURCE is a redis://[USER@]HOST:PORT or rediss:// URL, an RDB or append-only file (also in gzip or zstd), or an AOF
-    directory. Its keys replace those of the same name, unless an application has written them since an import of this
-    source. An import that was stopped during --follow resumes; run it without --follow to finish it. The exit status is
-    1 if a key was skipped or differs, or if the source is still being written at that point.
+    directory. Any node of a Redis Cluster stands for all its shards. An import that was stopped during --follow
+    resumes; run it without --follow to finish it. It replaces no key that it has not written itself. The exit status
+    is 0 only if all data has arrived, and the source is no longer being written.
     """
     from everwrite.server.tools.transfer.imports.importing import Options, import_file, import_server
 
@@ -127,7 +134,7 @@ def import_(
     to = _node(target, "--to")
     stop = threading.Event()
     options = Options(stop=stop, on_following=lambda: stop_on_signal(stop), **flags)
-    with reporting(output) as report:
+    with reporting(output, allow_inexact=allow_inexact) as report:
         if isinstance(at, Path):
             import_file(at, to, options, report)
         else:
@@ -170,17 +177,25 @@ def import_(
     help="The server that has to load the file.  [default: the oldest Redis that can hold the data]",
 )  # fmt: skip
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@inexact_option
 @partial(_redis_options, "target")
 @redis_node_option("source")
 @login_options
 @output_option
 def export(
-    path: Path | None, source: str, target: str | None, server: str | None, force: bool, output: str, **live: Any
+    path: Path | None,
+    source: str,
+    target: str | None,
+    server: str | None,
+    force: bool,
+    allow_inexact: bool,
+    output: str,
+    **live: Any,
 ) -> None:
     """Export to an RDB file or a running Redis.
 
-    The copy has all databases and functions as the region of --from sees them. The command names the keys that only
-    other regions see. The exit status is 1 if a key was skipped or differs.
+    The copy has all databases and functions as the region of --from sees them, and the regional keys of the other
+    regions under unused database numbers. The exit status is 0 only if all data has arrived.
 
     For FILE, keys are read one after the other: stop the writers for a consistent file.
 
@@ -192,16 +207,16 @@ def export(
     if path is not None and target is None:
         if given := [name for name, value in live.items() if value]:
             raise click.UsageError(f"--{given[0].replace('_', '-')} needs --to instead of FILE")
-        _export_to_file(path, source, server, force, output)
+        _export_to_file(path, source, server, force, output, allow_inexact)
     elif path is None and target is not None:
         if server or force:
             raise click.UsageError("--for and --force are for FILE; --flush replaces the keys of a server")
-        _export_to_server(source, target, output, live)
+        _export_to_server(source, target, output, allow_inexact, live)
     else:
         raise click.UsageError("name either FILE or --to")
 
 
-def _export_to_server(source: str, target: str, output: str, flags: dict[str, Any]) -> None:
+def _export_to_server(source: str, target: str, output: str, allow_inexact: bool, flags: dict[str, Any]) -> None:
     from everwrite.server.tools.transfer.imports.importing import Options
     from everwrite.server.tools.transfer.live_export.mirroring import export_server
 
@@ -215,7 +230,7 @@ def _export_to_server(source: str, target: str, output: str, flags: dict[str, An
     )
     at, stop = _node(source, "--from", several=True), threading.Event()
     options = Options(stop=stop, on_following=lambda: stop_on_signal(stop), **flags)
-    with reporting(output) as report:
+    with reporting(output, allow_inexact=allow_inexact) as report:
         export_server(at, to, options, report)
     line = "resumed; " * report.resumed + f"exported {_contents(report)} to {to}"
     lines = [] if options.verify_only else [f"{line}, and sent {plural(report.commands, 'command')} for changes"]
@@ -224,12 +239,12 @@ def _export_to_server(source: str, target: str, output: str, flags: dict[str, An
     _finish(report, output, lines)
 
 
-def _export_to_file(path: Path, source: str, server: str | None, force: bool, output: str) -> None:
+def _export_to_file(path: Path, source: str, server: str | None, force: bool, output: str, allow_inexact: bool) -> None:
     from everwrite.server.tools.transfer.exporting import export_file
 
     if path.exists() and not force:
         raise ConfigError(f"{path} exists: add --force to replace it")
-    with reporting(output) as report:
+    with reporting(output, allow_inexact=allow_inexact) as report:
         version = export_file(_node(source, "--from"), path, _FORMATS.get(server or ""), report)
     oldest = next(name for name, newest in _FORMATS.items() if newest >= version)
     line = f"exported {_contents(report)} to {path}"
@@ -295,7 +310,7 @@ def _status_line(state: dict[str, Any]) -> str:
 
 
 @contextmanager
-def reporting(output: str, *, quiet: bool = False) -> Iterator[Report]:
+def reporting(output: str, *, quiet: bool = False, allow_inexact: bool = True) -> Iterator[Report]:
     """A report whose messages and state appear on standard error. SIGTERM interrupts as Ctrl-C does."""
     from everwrite.server.tools.transfer.report import Report
 
@@ -315,7 +330,7 @@ def reporting(output: str, *, quiet: bool = False) -> Iterator[Report]:
                 else:
                     line.show(_status_line(state))
 
-    report = Report(notify, quiet=quiet)
+    report = Report(notify, quiet=quiet, allow_inexact=allow_inexact)
     # A batch is thousands of small objects without cycles.
     gc.set_threshold(200_000)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -347,8 +362,10 @@ def _finish(report: Report, output: str, lines: list[str], **more: object) -> No
     report.begin("done")
     if output == "json":
         details = {"ok": report.ok, "problems": report.problems, "warnings": report.warnings, "gaps": report.gaps}
-        click.echo(json.dumps(report.counters() | details | more))
+        click.echo(json.dumps(report.counters() | details | {"moved": report.moved} | more))
     else:
+        for each in report.moved:
+            echo_line("the regional keys of {region} in database {database} are now in database {to}".format(**each))
         for line in lines:
             echo_line(line)
     if not report.ok:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from itertools import groupby, islice
 from operator import itemgetter
@@ -20,19 +20,23 @@ import hiredis
 
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import ConnectionLostError, ProtocolError, ServerError
+from everwrite.server.commands.rdb import redis_bloom
 from everwrite.server.commands.rdb.values import Document, Entry, Pending, StreamId
 from everwrite.server.commands.types.form_table import BY_NAME, TYPES
 from everwrite.server.commands.types.forms import Form
 from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
+from everwrite.server.tools.transfer.comparison import TOLERANCE_MS
 from everwrite.server.tools.transfer.connection import Words, is_unknown_command, pack, parse_info
 from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
 from everwrite.server.tools.transfer.imports.replay import Key, Step, has_diverged, step_of
 from everwrite.server.tools.transfer.imports.replica import ReplicaLink
+from everwrite.server.tools.transfer.imports.source import RESHARDED
 from everwrite.server.tools.transfer.indexes import IndexTransfer
 from everwrite.server.tools.transfer.loader import Loader
+from everwrite.server.tools.transfer.redis_cluster import Shard
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner, decode_dump
-from everwrite.server.tools.transfer.scope import unused_key
+from everwrite.server.tools.transfer.scope import Scope, unused_key
 
 __all__ = ["Follower"]
 
@@ -58,7 +62,11 @@ class _Command(NamedTuple):
 
 
 class Follower:
-    """Follows `link`, which starts at `position.applied`, and keeps `position` in `checkpoint`."""
+    """Follows `link`, which starts at `stream.applied`. That is one of the streams of `position`, which it saves.
+
+    Attributes:
+        live_deletes: Once it is set to 0, counts the deletes of keys and fields that were not about to expire.
+    """
 
     def __init__(
         self,
@@ -67,22 +75,26 @@ class Follower:
         target: Scanner,
         checkpoint: Checkpoint,
         position: Position,
+        stream: Position,
         guard: OverwriteGuard,
+        indexes: IndexTransfer,
         report: Report,
     ) -> None:
+        self.live_deletes: int | None = None
         self._guard = guard
         self._link = link
         self._source = source
         self._target = target
         self._checkpoint = checkpoint
-        self._position = position
+        self._position, self._stream = position, stream
         self._report = report
         self._loader = Loader(target.connection, report)
-        self._indexes = IndexTransfer(source.connection, [target.connection], report)
+        self._indexes = indexes
+        self._scope = Scope(source.connection.slots if isinstance(source.connection, Shard) else None)
         self._parser = hiredis.Reader()
-        self._parsed = position.applied
+        self._parsed = stream.applied
         # An earlier process may have applied the commands up to here.
-        self._in_doubt = position.sent
+        self._in_doubt = stream.sent
         # The keys that were copied, and the offset of each copy while it is ahead of the stream.
         self._ahead: dict[Key, int] = {}
         self._pruned_size = 0
@@ -101,7 +113,7 @@ class Follower:
 
     def lag(self) -> tuple[int | None, float]:
         """The bytes that wait to be applied, unknown while the link is down, and the age of the oldest in seconds."""
-        waiting = self._link.received - self._position.applied
+        waiting = self._link.received - self._stream.applied
         since = self._oldest_ms / 1000 if waiting and self._oldest_ms else self._link.down_since or time.time()
         return None if self._link.down_since else waiting, max(time.time() - since, 0)
 
@@ -110,11 +122,11 @@ class Follower:
         self._source.connection.patience_seconds = self._target.connection.patience_seconds = 60
         # What has arrived is applied even if the source is gone.
         received = self._link.received
-        while self._position.applied < received and self.advance():
+        while self._stream.applied < received and self.advance():
             pass
         self._save()
         goal = int(self._source.connection.info(b"replication").get("master_repl_offset", self._link.received))
-        while self._position.applied < max(goal, self._in_doubt):
+        while self._stream.applied < max(goal, self._in_doubt):
             self.advance()
         self._copy_delivery_counts()
         self._save()
@@ -138,21 +150,24 @@ class Follower:
             with self._guard.writing([(database, key)] * bool(claims)):
                 self._copy(self._replay([Step([(database, key)], [words]) for words in claims]))
 
-    def advance(self) -> bool:
-        """Apply one batch, or wait a moment for one. Returns whether there was one."""
-        commands = self._next_batch()
+    def advance(self, wait_seconds: float = 0.1) -> bool:
+        """Apply one batch, or wait for one. Returns whether there was one."""
+        commands = self._next_batch(wait_seconds)
         if not commands:
             self._oldest_ms = 0
             self._save()
             return False
         self._oldest_ms = commands[0].received_ms
         self._save(commands[-1].end)
-        database = self._position.database
+        database = self._stream.database
         steps: list[tuple[Step, int]] = []
         indexes_changed = False
         for words, end, size, received_ms in commands:
             if words[0] == b"SELECT":
                 database = int(words[1])
+            elif words[0] == b"RESTORE-ASKING" and self._position.shards:
+                # The key's delete is in another stream, and may be applied later.
+                raise ServerError(RESHARDED)
             elif words[0] in _WITHOUT_KEYS:
                 self._run(steps)
                 steps = []
@@ -160,33 +175,48 @@ class Follower:
                 indexes_changed |= words[0].startswith(b"FLUSH")
             elif self._indexes.covers(words[0]):
                 indexes_changed = True
+            elif words[0].startswith(b"BF."):
+                # The target's key is left alone, since the application may be filling it again.
+                self._report.skip(Entry(database, words[1], None), redis_bloom.NOT_CONVERTIBLE)
             elif words[0] not in _IGNORED:
                 step = step_of(words, database, received_ms, self._keys_of)
                 if not step.keys or words[0] in _MEMBER_TTLS or _SEARCH_SETTINGS.match(words[0]):
                     self._report.skip(None, f"the command {words[0][:60].decode(errors='replace')} is not supported")
                     continue
+                if self.live_deletes is not None and words[0] in (*_DELETES, b"HDEL"):
+                    self.live_deletes += self._deletes_live_data(words, database)
                 copied = end <= self._in_doubt or size > _COMMAND_BYTES_MAX
                 steps.append((Step(step.keys, []) if copied else step, end))
         self._run(steps)
         if indexes_changed:
             self._position.indexes = self._indexes.copy(self._position.indexes, exclusive=self._position.exclusive)
-        self._position.applied = self._link.applied = applied = commands[-1].end
-        self._position.database = database
-        if len(self._ahead) > 2 * self._pruned_size or applied >= self._position.sent:
+        self._stream.applied = self._link.applied = applied = commands[-1].end
+        self._stream.database = database
+        if len(self._ahead) > 2 * self._pruned_size or applied >= self._stream.sent:
             self._ahead = {key: offset for key, offset in self._ahead.items() if offset > applied}
             self._pruned_size = len(self._ahead)
         return True
 
+    def _deletes_live_data(self, words: Words, database: int) -> bool:
+        target = self._target.connection
+        if database not in target.databases:
+            return False
+        if words[0] == b"HDEL":
+            [ttls] = target.pipeline([(b"HPTTL", words[1], b"FIELDS", b"%d" % (len(words) - 2), *words[2:])], database)
+        else:
+            ttls = target.pipeline([(b"PTTL", key) for key in words[1:]], database)
+        return isinstance(ttls, list) and any(isinstance(ms, int) and (ms == -1 or ms > TOLERANCE_MS) for ms in ttls)
+
     def _save(self, sent: int = 0) -> None:
-        self._position.sent = max(self._position.sent, sent)
-        self._position.replication_id = self._link.replication_id
+        self._stream.sent = max(self._stream.sent, sent)
+        self._stream.replication_id = self._link.replication_id
         self._position.skipped = self._report.skipped
         self._checkpoint.save(self._position)
 
-    def _next_batch(self) -> list[_Command]:
+    def _next_batch(self, wait_seconds: float) -> list[_Command]:
         commands: list[_Command] = []
         start = self._parsed
-        while self._parsed - start < _BATCH_BYTES and (chunk := self._link.next_chunk(0 if commands else 0.1)):
+        while self._parsed - start < _BATCH_BYTES and (chunk := self._link.next_chunk(0 if commands else wait_seconds)):
             self._parser.feed(chunk[1])
             try:
                 while (words := self._parser.gets()) is not False:
@@ -255,7 +285,13 @@ class Follower:
     def _read(self, database: int, keys: list[bytes]) -> list[tuple[Entry, int]]:
         """Keys of the source, each with the offset at which it was read."""
         source, copies = self._source, {}
-        for key, (dump,), expiry, offset in self._read_atomically(database, keys * self._may_dump, _dump):
+        # A value that the target cannot hold is not read: it may be large, and change all the time.
+        for key, (kind,), expiry, offset in self._read_atomically(database, keys, lambda key: [(b"TYPE", key)]):
+            if kind not in BY_NAME:
+                self._skip_type(database, key, kind)
+                copies[key] = source.entry(database, key, None, expiry), offset
+        dumped = [key for key in keys if key not in copies and self._may_dump]
+        for key, (dump,), expiry, offset in self._read_atomically(database, dumped, lambda key: [(b"DUMP", key)]):
             if not isinstance(value := decode_dump(dump), Exception):
                 copies[key] = source.entry(database, key, value, expiry), offset
         rest = [key for key in keys if key not in copies]
@@ -264,11 +300,17 @@ class Follower:
             if (reply := by_name.get(kind)) is not None:
                 # The TTLs of fields are read later than the offset. The stream sets them again if they have changed.
                 value = source.read_without_dump(database, key, kind, reply)
-            elif kind not in (b"none", *by_name):
-                cause = "needs +dump or +json.get" if kind in BY_NAME else "is not supported"
-                self._report.skip(Entry(database, key, None), f"the type {kind.decode()} {cause}")
+            elif kind not in by_name:
+                self._skip_type(database, key, kind)
             copies[key] = source.entry(database, key, value, expiry), offset
         return [*copies.values()]
+
+    def _skip_type(self, database: int, key: bytes, kind: bytes) -> None:
+        if kind == redis_bloom.TYPE_NAME.encode():
+            self._report.skip(Entry(database, key, None), redis_bloom.NOT_CONVERTIBLE)
+        elif kind != b"none":
+            cause = "needs +dump or +json.get" if kind in BY_NAME else "is not supported"
+            self._report.skip(Entry(database, key, None), f"the type {kind.decode()} {cause}")
 
     def _reads_of_every_type(self, key: bytes) -> list[Words]:
         return [(b"TYPE", key), *(each.whole_command(key) for each in self._types)]
@@ -336,14 +378,16 @@ class Follower:
                 self._copy(keys)
         else:
             flushed = [number for number in target.databases if name == b"FLUSHALL" or number == database]
-            self._guard.check_flush(self._target.key_batches(flushed))
+            self._guard.check_flush(self._own_keys(flushed))
             with self._guard.copying(only_deletes=True):
-                self._target.delete_keys(flushed)
+                self._target.delete_keys(self._own_keys(flushed))
             self._ahead = {key: offset for key, offset in self._ahead.items() if key[0] not in flushed}
 
-
-def _dump(key: bytes) -> list[Words]:
-    return [(b"DUMP", key)]
+    def _own_keys(self, databases: list[int]) -> Iterator[tuple[int, list[bytes]]]:
+        """The target's keys, without those of other shards."""
+        for database, page in self._target.key_batches(databases):
+            if keys := [key for key in page if self._scope.has(database, key)]:
+                yield database, keys
 
 
 def _pending(server: Scanner, database: int, key: bytes) -> dict[tuple[bytes, bytes, StreamId], Pending]:

@@ -8,11 +8,11 @@ import re
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 from everwrite.errors import ConfigError, ConnectionLostError, ProtocolError, ServerError
 from everwrite.server.commands.rdb.files import FileReader, check_file, write_file
@@ -20,7 +20,7 @@ from everwrite.server.commands.rdb.redis_bloom import may_have_filters
 from everwrite.server.commands.rdb.values import Entry, RdbError
 from everwrite.server.control.operations.transfer_records import Activity
 from everwrite.server.services.backup.capacity import Capacity
-from everwrite.server.tools.transfer.activity import activity_of, file_activity, was_written
+from everwrite.server.tools.transfer.activity import file_activity, may_have_deleted, was_written
 from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
 from everwrite.server.tools.transfer.comparison import (
     ONLY_IN_TARGET,
@@ -34,7 +34,8 @@ from everwrite.server.tools.transfer.imports.import_limits import ImportLimits
 from everwrite.server.tools.transfer.imports.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
 from everwrite.server.tools.transfer.imports.replica import PsyncRefused, ReplicaLink
-from everwrite.server.tools.transfer.indexes import IndexTransfer, warn_of_saved_indexes
+from everwrite.server.tools.transfer.imports.source import Source
+from everwrite.server.tools.transfer.indexes import IndexTransfer, check_saved_indexes
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.preflight import (
     check_distinct,
@@ -46,16 +47,20 @@ from everwrite.server.tools.transfer.preflight import (
 from everwrite.server.tools.transfer.registration import Registration
 from everwrite.server.tools.transfer.report import Lag, Report
 from everwrite.server.tools.transfer.scanner import Scanner
-from everwrite.server.tools.transfer.scope import EVERYTHING, Scope, own_slots
+from everwrite.server.tools.transfer.scope import Scope
 from everwrite.server.tools.transfer.source_coverage import await_coverage
 from everwrite.util.quantities import plural
+
+if TYPE_CHECKING:
+    from everwrite.server.tools.transfer.imports.follower import Follower
 
 __all__ = ["Options", "import_file", "import_server"]
 
 # A cut-over needs the source to be without writes for this long.
 QUIET_SECONDS = 1.0
 _PASS_PAUSE_SECONDS: Final = 1.0
-_EVICTION_CHECK_SECONDS: Final = 1.0
+_UPKEEP_SECONDS: Final = 1.0
+_WAIT_SECONDS: Final = 0.1
 _SCANNING_INSTEAD: Final = "scanning instead, which gives no snapshot of one moment"
 
 
@@ -88,42 +93,46 @@ def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> N
             return
         content = file_activity(file)
         with _guarded(target, _name_of(path), content.run_id, options, report) as (registration, guard):
-            warn_of_saved_indexes(_rehearse_file(file, target, options, report), report)
-            _check_repeat(guard, lambda: open_reader(file, "checking", report).entries(), lambda: content, options)
+            check_saved_indexes(_head_of(file).indexes, report)
+            _check_files([file], target, guard, lambda: [content], options, report)
             if options.dry_run:
                 return
             guard.begin(flush=options.flush)
             if options.flush:
                 _flush(target, guard, report)
             exclusive = options.flush or _is_unused(target, report)
-            warn_of_saved_indexes(_load_file(file, target, guard, exclusive, options, report).indexes, report)
+            _load_files([file], target, guard, exclusive, options, report)
             if options.verify:
                 _verify_file(file, target, exclusive, report)
             registration.close([content] * report.ok)
 
 
-def import_server(source: Endpoint, to: Endpoint, options: Options, report: Report) -> None:
-    """Import from a running server, or resume from the checkpoint that an earlier `follow` has left."""
-    with Connection(source, report.notify) as theirs, Connection(to, report.notify) as ours:
-        check_source(theirs, report, follow=options.follow and not options.scan)
-        check_distinct(theirs, ours, writes=not options.verify_only)
-        if options.follow or options.flush:
-            check_no_export(theirs, ours)
-        origin, target = Scanner(theirs, report), _checked_target(ours, options, report)
-        if verifies := options.verify or options.verify_only:
-            check_readable(origin)
-        scope = Scope(own_slots(theirs), await_coverage(theirs, report))
+def import_server(at: Endpoint, to: Endpoint, options: Options, report: Report) -> None:
+    """Import from a running server or its whole Redis Cluster, or resume from the checkpoint of an earlier `follow`."""
+    with (
+        Connection(at, report.notify) as seed,
+        Connection(to, report.notify) as ours,
+        closing(Source(seed, report)) as source,
+    ):
+        for each in source.servers:
+            check_source(each.connection, report, follow=options.follow and not options.scan)
+            check_distinct(each.connection, ours, writes=not options.verify_only)
+            if options.follow or options.flush:
+                check_no_export(each.connection, ours)
+            if options.verify or options.verify_only:
+                check_readable(each)
+        target = _checked_target(ours, options, report)
+        scope = Scope(coverage=await_coverage(seed, report, report.refuse))
         if options.verify_only:
-            _verify_server(origin, target, scope, True, report)
+            _verify_server(source.keys, target, scope, True, report)
             return
-        identity = theirs.server_info.get("run_id", "")
-        with _guarded(target, str(source), identity, options, report) as (registration, guard):
-            steps = _ServerImport(origin, target, scope, registration, guard, options, report)
+        with _guarded(target, str(at), source.identity, options, report) as (registration, guard):
+            steps = _ServerImport(source, target, scope, registration, guard, options, report)
             exclusive = steps.run()
-            if verifies and not options.dry_run:
-                _verify_server(origin, target, scope, exclusive, report)
+            if options.verify and not options.dry_run:
+                _verify_server(source.keys, target, scope, exclusive, report)
             if steps.is_finished:
-                registration.close([steps.copied] if steps.copied and report.ok else [])
+                registration.close(steps.copied * report.ok)
 
 
 @contextmanager
@@ -131,6 +140,7 @@ def _guarded(
     target: Scanner, source: str, identity: str, options: Options, report: Report
 ) -> Iterator[tuple[Registration, OverwriteGuard]]:
     with Registration(target.connection.endpoint, "import", source, identity, report) as registration:
+        _check_region(registration, target, report)
         capacity = Capacity(target.connection.pipeline, lambda _: None)
         evicting = capacity.evicting(capacity.limits)
         with closing(OverwriteGuard(target, registration, report, evicting, overwrite=options.overwrite)) as guard:
@@ -141,23 +151,28 @@ def _name_of(path: Path) -> str:
     return os.fsencode(path.absolute()).decode(errors="backslashreplace")
 
 
-def _check_repeat(
-    guard: OverwriteGuard,
-    entries: Callable[[], Iterable[Entry]],
-    source: Callable[[], Activity | None],
-    options: Options,
-) -> None:
-    if options.flush:
-        guard.check_start_over()
-    else:
-        guard.check_repeat(entries, source)
+def _check_region(registration: Registration, target: Scanner, report: Report) -> None:
+    """Raise ConfigError if an import would continue, or be repeated, in a region that sees other keys."""
+    earlier, survey = registration.earlier, registration.survey
+    if earlier is None or survey is None or earlier.region == survey.region:
+        return
+    coverage = await_coverage(target.connection, Report(lambda _: None))
+    if coverage is not None and not (coverage.scopes or coverage.residency):
+        return
+    text = f"{earlier.title} has written to {earlier.region}, whose regional keys {survey.region} does not have"
+    if earlier.is_unfinished:
+        raise ConfigError(
+            f"{text}, so nothing was changed: name a node of {earlier.region}, or first run `everwrite operations "
+            f"--cancel {earlier.id}`"
+        )
+    report.refuse(f"{text}: both regions would get them, so the jobs of a regional queue would run twice")
 
 
 def _verify_file(file: BinaryIO, target: Scanner, exclusive: bool, report: Report) -> None:
     reader = open_reader(file, "verifying", report)
     _report_differences(differences(reader.entries(), target, report), exclusive, report)
     verify_libraries(reader.libraries, target, report)
-    warn_of_saved_indexes(reader.indexes, report)
+    check_saved_indexes(reader.indexes, report)
 
 
 def _verify_server(source: Scanner, target: Scanner, scope: Scope, exclusive: bool, report: Report) -> None:
@@ -180,19 +195,33 @@ def _checked_target(connection: Connection, options: Options, report: Report) ->
     return target
 
 
-def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Report) -> int:
-    """Decode a file in advance if that is needed, and count for a dry run. Returns how many indexes it has met.
+def _head_of(file: BinaryIO) -> FileReader:
+    """A reader that has passed the functions and index definitions, which precede the keys."""
+    reader = open_reader(file, "checking", Report(lambda _: None))
+    next(reader.entries(), None)
+    return reader
 
-    Raises ConfigError if it exceeds the target's capacity, or if a flush would only delete keys.
+
+def _check_files(
+    files: Sequence[BinaryIO],
+    target: Scanner,
+    guard: OverwriteGuard,
+    activity: Callable[[], list[Activity]],
+    options: Options,
+    report: Report,
+) -> None:
+    """Decode files in advance as far as that is needed, and count for a dry run.
+
+    Raises ConfigError if they exceed the target's capacity or would replace its keys, or if a flush would only delete.
     """
-    ImportLimits(target.connection, report, options.allow_eviction).check(
-        lambda: open_reader(file, "checking", report).entries(), file.seek(0, os.SEEK_END), flush=options.flush
-    )
-    if not (options.flush or options.dry_run or may_have_filters(file)):
-        return 0
-    reader, now_ms = open_reader(file, "checking", report), time.time() * 1000
-    keys = expired = 0
-    for entry in reader.entries():
+
+    def entries() -> Iterator[Entry]:
+        return (entry for file in files for entry in open_reader(file, "checking", report).entries())
+
+    size = sum(file.seek(0, os.SEEK_END) for file in files)
+    ImportLimits(target.connection, report, options.allow_eviction).check(entries, size, flush=options.flush)
+    keys, expired, now_ms = 0, 0, time.time() * 1000
+    for entry in entries() if options.flush or options.dry_run or any(map(may_have_filters, files)) else ():
         if not target.connection.has_database(entry.database):
             report.skip(entry, f"the target has no database {entry.database}")
         elif 0 < entry.expiry_ms <= now_ms:
@@ -204,14 +233,19 @@ def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Re
             "the source has no keys to import, so --flush would only empty the target; nothing was changed. If that "
             "is intended, run FLUSHALL on the target first"
         )
+    libraries = {code for file in files for code in _head_of(file).libraries}
+    if options.flush:
+        guard.check_start_over()
+    else:
+        guard.check_libraries(libraries)
+        guard.check_copy(entries, activity)
     if options.dry_run:
-        report.keys, report.expired, report.functions = keys, expired, len(reader.libraries)
+        report.keys, report.expired, report.functions = keys, expired, len(libraries)
         report.would_delete = sum(len(batch) for _, batch in target.key_batches()) if options.flush else 0
-    return reader.indexes
 
 
-def _is_empty(target: Scanner, scope: Scope = EVERYTHING) -> bool:
-    return not any(scope.has(database, key) for database, keys in target.key_batches() for key in keys)
+def _is_empty(target: Scanner) -> bool:
+    return next(target.key_batches(), None) is None
 
 
 def _flush(target: Scanner, guard: OverwriteGuard, report: Report, own_checkpoint: bytes = b"") -> None:
@@ -235,17 +269,20 @@ def _is_unused(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> 
     return not others and _is_empty(target)
 
 
-def _load_file(
-    file: BinaryIO, target: Scanner, guard: OverwriteGuard, empty: bool, options: Options, report: Report
-) -> FileReader:
-    reader = open_reader(file, "loading", report)
-    loader = Loader(target.connection, report, reader)
-    limits = ImportLimits(target.connection, report, options.allow_eviction)
-    with limits.confirming(reader.entries()) as entries, guard.copying():
-        # A region can forward the writes of keys that it does not list.
-        loader.load(entries, guard.check, absent=empty and not target.connection.residency_warning)
-    loader.load_code(reader.libraries, reader.scripts)
-    return reader
+def _load_files(
+    files: Sequence[BinaryIO], target: Scanner, guard: OverwriteGuard, empty: bool, options: Options, report: Report
+) -> list[FileReader]:
+    readers, limits = [], ImportLimits(target.connection, report, options.allow_eviction)
+    with guard.copying():
+        for file in files:
+            readers.append(reader := open_reader(file, "loading", report))
+            with limits.confirming(reader.entries()) as entries:
+                # A region can forward the writes of keys that it does not list.
+                absent = empty and not target.connection.residency_warning
+                Loader(target.connection, report, reader).load(entries, guard.check, absent=absent)
+    libraries = dict.fromkeys(code for each in readers for code in each.libraries)
+    Loader(target.connection, report).load_code(libraries, {code for each in readers for code in each.scripts})
+    return readers
 
 
 def _report_differences(found: Iterable[tuple[Entry, str]], exclusive: bool, report: Report) -> None:
@@ -260,12 +297,12 @@ class _ServerImport:
 
     Attributes:
         is_finished: Whether `run` has left nothing to resume.
-        copied: The source's counters at a time since which the target has got all of its changes.
+        copied: The servers' counters at a time since which the target has got all of their changes.
     """
 
     def __init__(
         self,
-        source: Scanner,
+        source: Source,
         target: Scanner,
         scope: Scope,
         registration: Registration,
@@ -276,28 +313,29 @@ class _ServerImport:
         self._registration = registration
         self._guard = guard
         self.is_finished = False
-        self.copied = activity_of(source.connection)
-        self._source = source
+        self.copied = source.activity()
+        self._source, self._keys = source, source.keys
         self._scope = scope
         self._limits = ImportLimits(target.connection, report, options.allow_eviction)
         self._target = target
         self._options = options
         self._report = report
         self._loader = Loader(target.connection, report)
-        self._indexes = IndexTransfer(source.connection, [target.connection], report)
+        self._indexes = IndexTransfer(source.keys.connection, [target.connection], report)
         self._checkpoint = Checkpoint(target.connection, registration.subject)
         self._earlier = None if options.flush else self._checkpoint.found
+        self._resumable = self._earlier if self._earlier and self._earlier.layout == source.layout else None
+        self._has_deleter = False
 
     def run(self) -> bool:
         """Returns whether the target holds only the source's keys."""
-        source = self._source.connection
-        self._check_region()
-        may_be_valkey = not source.server_info or "valkey_version" in source.server_info
-        with ReplicaLink(source.endpoint, self._report.notify, may_be_valkey=may_be_valkey) as link:
-            position = self._by_psync(link)
+        with ExitStack() as stack:
+            position = self._by_psync([stack.enter_context(self._link_to(each)) for each in self._source.servers])
         position = position or self._by_scan()
         if self._options.dry_run:
             return False
+        self._source.check_settled()
+        activity = self._source.activity()
         if self._options.follow:
             self._report.notify(
                 f"stopped; the target keeps the checkpoint {self._checkpoint}. Run the same command"
@@ -309,93 +347,70 @@ class _ServerImport:
                 "the cut-over is unfinished: repeat it when the source has the writes of all regions. To do without "
                 f"them, {self._how_to_cancel()}"
             )
-        elif self._report.resumed and was_written(self.copied, activity_of(source)):
+        elif self._report.resumed and (self._has_deleter or was_written(self.copied, activity)):
             self._report.fail(
                 "the source is still being written, so the cut-over is unfinished: stop its writers (CLIENT LIST shows "
                 f"them), and repeat the command. To do without their writes, {self._how_to_cancel()}"
             )
         else:
-            if not self._report.resumed and was_written(self.copied, activity_of(source)):
-                self._report.warn(
+            if was_written(self.copied, activity):
+                self._report.fall_short(
                     "the source is still being written, and the target lacks its writes since the copy began: for a "
-                    "cut-over, stop the writers and repeat the command"
+                    f"cut-over, stop the writers and repeat the command{' with --flush' * position.exclusive}"
                 )
+            elif may_have_deleted(self.copied, activity) and not (self._report.resumed or self._options.verify):
+                self._report.warn("the replica has lost keys since the copy began: --verify-only tells if they expired")
             self._checkpoint.remove()
             self.is_finished = True
         return position.exclusive
+
+    def _link_to(self, server: Scanner) -> ReplicaLink:
+        info = server.connection.server_info
+        may_be_valkey = not info or "valkey_version" in info
+        return ReplicaLink(server.connection.endpoint, self._report.notify, may_be_valkey=may_be_valkey)
 
     def _how_to_cancel(self) -> str:
         if name := self._registration.id:
             return f"run `everwrite operations --cancel {name}`"
         return f"delete the target's key {self._checkpoint}"
 
-    def _check_region(self) -> None:
-        """Raise ConfigError if an unfinished import would continue in a region that sees other keys."""
-        earlier, survey = self._registration.earlier, self._registration.survey
-        if earlier is None or survey is None or earlier.region == survey.region:
-            return
-        coverage = await_coverage(self._target.connection, Report(lambda _: None))
-        if coverage is not None and not (coverage.scopes or coverage.residency):
-            return
-        text = f"{earlier.title} has written to {earlier.region}, whose regional keys {survey.region} does not have"
-        if earlier.is_unfinished:
-            raise ConfigError(
-                f"{text}, so nothing was changed: name a node of {earlier.region}, or first run `everwrite operations "
-                f"--cancel {earlier.id}`"
-            )
-        self._report.warn(f"{text}: both regions get them, so the jobs of a regional queue run twice")
+    def _catch_up(self, step: Callable[[], int]) -> None:
+        """Apply the source's last changes. At a cut-over, also give a writer the time to show itself.
 
-    def _catch_up(self, step: Callable[[], object]) -> None:
-        """Apply the source's last changes. At a cut-over, also give a writer the time to show itself."""
-        self.copied, started = activity_of(self._source.connection), time.monotonic()
+        `step` returns the number of changes that expiry cannot have caused, at least from its second call on.
+        """
+        self.copied, started = self._source.activity(), time.monotonic()
         step()
         if self._options.follow:
             return
-        if self.copied is None:
+        if not self.copied:
             self._report.warn("the source does not count its commands, so check yourself that its writers have stopped")
-        else:
-            time.sleep(max(started + QUIET_SECONDS - time.monotonic(), 0))
+            return
+        time.sleep(max(started + QUIET_SECONDS - time.monotonic(), 0))
+        activity = self._source.activity()
+        # A replica's counters do not tell expiry from deletes, but the target's TTLs do.
+        self._has_deleter = may_have_deleted(self.copied, activity) and step() > 0
 
     def _plan_copy(self, *, scans: bool) -> Position:
         """The position that a full copy begins at. Raises ConfigError if the target does not allow one."""
         options = self._options
         # Others may have written to the target since, so only the operator may decide to delete its keys.
-        if self._earlier and not _is_empty(self._target, self._scope if self._scope.slots else EVERYTHING):
+        if self._earlier and not _is_empty(self._target):
             raise ConfigError(
                 "an earlier import cannot be resumed, so the target may have keys that the source has deleted. Add "
                 f"--flush to delete all keys of the target and start over, or delete its key {self._checkpoint}"
             )
-        shard = self._scope.slots is not None
-        if shard:
-            self._report.warn("the source is one node of Redis Cluster: import each primary")
-        deletes = scans and options.follow
-        if deletes and shard:
-            self._check_slots()
-            position = Position(exclusive=options.flush or _is_empty(self._target, self._scope))
-        else:
-            empty = options.flush or _is_unused(self._target, self._report, self._checkpoint.key)
-            position = Position(exclusive=empty and not shard)
-        if deletes and not position.exclusive:
+        exclusive = options.flush or _is_unused(self._target, self._report, self._checkpoint.key)
+        if scans and options.follow and not exclusive:
             raise ConfigError(
                 "following by scans deletes the keys that the source lacks, so it needs one source and an empty "
                 "target: add --flush to delete all keys of the target"
             )
-        return position
-
-    def _check_slots(self) -> None:
-        """Follow a resharding. Raises ConfigError unless the source is still a primary of the same shard."""
-        before, slots = self._scope.slots, own_slots(self._source.connection)
-        if slots is not None and not (slots if before is None else slots & before):
-            raise ConfigError(
-                f"{self._source.connection.endpoint} does not serve the slots to be followed: name the address of one "
-                "primary of the Redis Cluster, and a user that has +cluster|nodes"
-            )
-        if slots is not None and (before is None or before - slots):
-            self._report.warn("slots have left the source: import the primary that has them now")
-        self._scope = self._scope._replace(slots=slots)
+        shards = [Position() for _ in self._source.servers[1:]]
+        return Position(exclusive=exclusive, layout=self._source.layout, shards=shards)
 
     def _source_databases(self) -> list[int]:
-        return [int(name[2:]) for name in self._source.connection.info(b"keyspace")] or [0]
+        return [int(name[2:]) for each in self._source.servers for name in each.connection.info(b"keyspace")] or [0]
 
     def _report_evictions(self, position: Position) -> None:
         self._limits.report_evictions(self._source_databases)
@@ -430,7 +445,7 @@ class _ServerImport:
         if position.skipped:
             skipped = plural(position.skipped, "key or command", "keys or commands")
             self._report.warn(f"earlier runs of this import have skipped {skipped}")
-        self._guard.warn_of_lost_deletes()
+        self._guard.check_lost_deletes()
         if self._options.dry_run:
             self._guard.warn_of_changes("the import stops before it changes one of them, unless you add --overwrite")
         else:
@@ -440,12 +455,16 @@ class _ServerImport:
     def _begin_following(self, lag: Lag) -> None:
         self._report.begin("following", lag=lag)
         self._report.notify("following the source; Ctrl-C catches up and stops, a second one stops at once")
-        self._source.connection.patience_seconds = self._target.connection.patience_seconds = math.inf
+        self._target.connection.patience_seconds = math.inf
+        # A shard that stays down has a new primary at another address.
+        if not self._keys.connection.in_cluster_mode:
+            self._keys.connection.patience_seconds = math.inf
         self._options.on_following()
 
-    def _request(self, link: ReplicaLink, found: Position | None) -> bool | None:
-        """Whether the source continues at the position `found`; None if it does not serve PSYNC."""
-        connection, resumable = self._source.connection, found if found and found.state == "psync" else None
+    def _request(self, link: ReplicaLink, server: Scanner, resumable: Position | None = None) -> bool | None:
+        """Whether a server continues at a position; None if it does not serve PSYNC."""
+        connection = server.connection
+        self._report.begin("waiting for the source")
         for attempt in connection.attempts():
             try:
                 return link.request(resumable.replication_id, resumable.applied) if resumable else link.request()
@@ -462,96 +481,121 @@ class _ServerImport:
         self._report.warn(f"{connection.failure}; {_SCANNING_INSTEAD}")
         return None
 
-    def _by_psync(self, link: ReplicaLink) -> Position | None:
-        found, report = self._earlier, self._report
+    def _by_psync(self, links: list[ReplicaLink]) -> Position | None:
+        found, report, servers = self._resumable, self._report, self._source.servers
         if self._options.scan or (found and found.state == "scan"):
             return None
-        report.begin("waiting for the source")
-        continues = self._request(link, found)
-        if continues is None:
-            return None
         report.method = "psync"
-        if self._options.follow or continues:
-            check_readable(self._source, follow=True)
-        if found and continues:
+        if found and found.state == "psync" and all(map(self._request, links, servers, found.streams, strict=True)):
+            for each in servers:
+                check_readable(each, follow=True)
             self._limits.resume(found.evicted)
             self._resume(position := found)
-            link.start()
-        elif not self._copy_snapshot(link, position := self._plan_copy(scans=False)):
+            for link in links:
+                link.start()
+        elif copied := self._copy_snapshots(links):
+            position = copied
+        else:
             return None
         self._copy_indexes(position)
-        if self._options.dry_run or not (self._options.follow or continues):
+        if self._options.dry_run or not (self._options.follow or report.resumed):
             return position
         # The command table is slow to import.
         from everwrite.server.tools.transfer.imports.follower import Follower
 
-        follower = Follower(link, self._source, self._target, self._checkpoint, position, self._guard, report)
-        if self._options.follow:
-            self._begin_following(follower.lag)
-            while not self._options.stop.is_set():
-                check_at = time.monotonic() + _EVICTION_CHECK_SECONDS
-                while time.monotonic() < check_at and not self._options.stop.is_set():
-                    follower.advance()
-                self._report_evictions(position)
-        report.begin("catching up", lag=follower.lag)
-        self._catch_up(follower.catch_up)
-        self._report_last_evictions(position)
-        position.skipped = report.skipped
-        self._checkpoint.save(position)
+        self._follow([
+            Follower(link, server, self._target, self._checkpoint, position, stream, self._guard, self._indexes, report)
+            for link, server, stream in zip(links, servers, position.streams, strict=True)
+        ], position)  # fmt: skip
         return position
 
-    def _download(self, link: ReplicaLink, file: BinaryIO) -> bool:
-        """Returns False if the source cannot save a snapshot."""
+    def _follow(self, followers: list[Follower], position: Position) -> None:
+        def lag() -> tuple[int | None, float]:
+            sizes, seconds = zip(*(each.lag() for each in followers), strict=True)
+            return None if None in sizes else sum(sizes), max(seconds)
+
+        def catch_up() -> int:
+            for each in followers:
+                each.catch_up()
+                each.live_deletes = each.live_deletes or 0
+            return sum(each.live_deletes or 0 for each in followers)
+
+        stop, is_busy = self._options.stop, False
+        if self._options.follow:
+            self._begin_following(lag)
+        while self._options.follow and not stop.is_set():
+            upkeep_at = time.monotonic() + _UPKEEP_SECONDS
+            while time.monotonic() < upkeep_at and not stop.is_set():
+                wait_seconds = 0 if is_busy else _WAIT_SECONDS / len(followers)
+                is_busy = sum(each.advance(wait_seconds) for each in followers) > 0
+            self._source.check_primaries()
+            self._report_evictions(position)
+        self._report.begin("catching up", lag=lag)
+        self._catch_up(catch_up)
+        self._report_last_evictions(position)
+        position.skipped = self._report.skipped
+        self._checkpoint.save(position)
+
+    def _download(self, link: ReplicaLink, server: Scanner, file: BinaryIO) -> bool:
+        """Returns False if the server cannot save a snapshot."""
         self._report.begin("downloading")
         try:
             link.download(file)
         except ConnectionLostError, ProtocolError:
-            if self._source.connection.info(b"persistence").get("rdb_last_bgsave_status") != "err":
+            if server.connection.info(b"persistence").get("rdb_last_bgsave_status") != "err":
                 raise
             self._report.warn(f"the source cannot save a snapshot; {_SCANNING_INSTEAD}")
             return False
         return True
 
-    def _copy_snapshot(self, link: ReplicaLink, position: Position) -> bool:
-        """Returns False, with the target unchanged, if the source has no snapshot that can be read."""
-        options, name = self._options, f"the snapshot of {self._source.connection.endpoint}"
-        with reading(name), tempfile.TemporaryFile() as file:
-            if not self._download(link, file):
-                return False
-            position.applied = position.sent = link.received
-            if options.follow and not options.dry_run:
-                link.start()
-            else:
-                link.close()
+    def _copy_snapshots(self, links: list[ReplicaLink]) -> Position | None:
+        """Returns None, with the target unchanged, if a server has no snapshot that can be read."""
+        options, report, servers = self._options, self._report, self._source.servers
+        position, name = self._plan_copy(scans=False), f"the snapshot of {self._registration.subject}"
+        with reading(name), ExitStack() as stack:
+            files = [stack.enter_context(tempfile.TemporaryFile()) for _ in links]
+            for link, server, stream, file in zip(links, servers, position.streams, files, strict=True):
+                if self._request(link, server) is None:
+                    return None
+                if options.follow:
+                    check_readable(server, follow=True)
+                if not self._download(link, server, file):
+                    return None
+                stream.applied = stream.sent = link.received
+                stream.replication_id = link.replication_id
+                if options.follow and not options.dry_run:
+                    link.start()
+                else:
+                    link.close()
             try:
-                check_file(file)
-                _rehearse_file(file, self._target, options, self._report)
-                self._check_repeat(lambda: open_reader(file, "checking", self._report).entries())
+                for file in files:
+                    check_file(file)
+                _check_files(files, self._target, self._guard, self._source.activity, options, report)
             except RdbError as error:
-                self._report.warn(f"{name}: {error}; {_SCANNING_INSTEAD}")
-                return False
+                report.warn(f"{name}: {error}; {_SCANNING_INSTEAD}")
+                return None
             if options.dry_run:
-                return True
+                return position
+            self._source.check_settled()
             self._begin_copy(position)
-            reader = _load_file(file, self._target, self._guard, position.exclusive, options, self._report)
-        position.state, position.replication_id = "psync", link.replication_id
-        position.database = max(int(reader.auxiliary.get(b"repl-stream-db", 0)), 0)
-        if self._options.follow:
-            position.skipped = self._report.skipped
+            readers = _load_files(files, self._target, self._guard, position.exclusive, options, report)
+        position.state = "psync"
+        for stream, reader in zip(position.streams, readers, strict=True):
+            stream.database = max(int(reader.auxiliary.get(b"repl-stream-db", 0)), 0)
+        if options.follow:
+            position.skipped = report.skipped
             self._checkpoint.save(position)
-        return True
-
-    def _check_repeat(self, entries: Callable[[], Iterable[Entry]]) -> None:
-        _check_repeat(self._guard, entries, lambda: activity_of(self._source.connection), self._options)
+        return position
 
     def _copy_by_scan(self, position: Position) -> None:
-        source, options, report = self._source, self._options, self._report
+        source, options, report = self._keys, self._options, self._report
         total = source.size()
         source.skip_filters()
         if not (options.flush or options.dry_run):
             report.begin("checking")
             self._limits.check(source.entries, source.size_bytes(), flush=False)
-            self._check_repeat(source.entries)
+            self._guard.check_libraries(source.libraries().values())
+            self._guard.check_copy(source.entries, self._source.activity)
             self._begin_copy(position)
             report.begin("scanning", lambda: min(report.keys / total, 1) if total else None)
             with self._limits.confirming(source.entries()) as entries, self._guard.copying():
@@ -562,15 +606,15 @@ class _ServerImport:
         with reading(f"the copy of {source.connection.endpoint}"), tempfile.TemporaryFile() as file:
             report.begin("scanning")
             write_file(file, source.libraries().values(), source.entries())
-            _rehearse_file(file, self._target, options, report)
-            self._check_repeat(lambda: open_reader(file, "checking", report).entries())
+            _check_files([file], self._target, self._guard, self._source.activity, options, report)
             if not options.dry_run:
                 self._begin_copy(position)
-                _load_file(file, self._target, self._guard, False, options, report)
+                _load_files([file], self._target, self._guard, False, options, report)
 
     def _by_scan(self) -> Position:
-        found, options, report = self._earlier, self._options, self._report
-        check_readable(self._source)
+        found, options, report = self._resumable, self._options, self._report
+        for each in self._source.servers:
+            check_readable(each)
         report.method = "scan"
         started = time.time()
         if found and found.state != "loading" and found.exclusive:
@@ -587,24 +631,29 @@ class _ServerImport:
             # The target has all changes from before the start of the last complete pass.
             return None, time.time() - started
 
+        def catch_up() -> int:
+            before = report.recopied
+            self._repair(position)
+            return report.recopied - before
+
         if options.follow:
             self._checkpoint.save(position)
             self._begin_following(lag)
             while not options.stop.wait(_PASS_PAUSE_SECONDS):
                 started = self._repair(position)
         report.begin("catching up", lag=lag)
-        self._catch_up(lambda: self._repair(position))
+        self._catch_up(catch_up)
         self._report_last_evictions(position)
         return position
 
     def _repair(self, position: Position) -> float:
         """One pass that makes the target equal to the source. Returns when it began, in Unix seconds."""
         started = time.time()
-        self._check_slots()
+        self._source.check_settled()
         if self._scope.coverage:
-            self._scope = self._scope._replace(coverage=await_coverage(self._source.connection, self._report))
+            self._scope = self._scope._replace(coverage=await_coverage(self._keys.connection, self._report))
         self._report.verified = 0
-        found = differences(self._source.entries(), self._target, self._report, self._scope)
+        found = differences(self._keys.entries(), self._target, self._report, self._scope)
         self._take_checkpoint(position)
         changed = batches(each._replace(value=None) if why == ONLY_IN_TARGET else each for each, why in found)
         for database, batch in changed:
@@ -618,7 +667,7 @@ class _ServerImport:
                 self._loader.replace(batch.values())
             self._report.recopied += len(batch)
         self._report_evictions(position)
-        wanted, present = self._source.libraries(), self._target.libraries()
+        wanted, present = self._keys.libraries(), self._target.libraries()
         if wanted != present:
             self._loader.load_code(wanted.values())
         self._copy_indexes(position)
@@ -631,14 +680,15 @@ class _ServerImport:
 
     def _read_again(self, database: int, keys: list[bytes]) -> list[Entry]:
         """The entries of keys that a scan has not listed. Only a direct read is reason enough to delete one."""
-        source, connection = self._source, self._source.connection
-        if connection.info(b"server").get("run_id") != connection.server_info.get("run_id") and _is_empty(source):
-            raise ServerError(
-                f"{connection.endpoint} has restarted or failed over without any keys, so the target was left as it "
-                "is. Running the import again deletes the target's keys too"
-            )
-        self._check_slots()
+        for each in self._source.servers:
+            connection = each.connection
+            if connection.info(b"server").get("run_id") != connection.server_info.get("run_id") and _is_empty(each):
+                raise ServerError(
+                    f"{connection.endpoint} has restarted or failed over without any keys, so the target was left as "
+                    "it is. Running the import again deletes the target's keys too"
+                )
+        self._source.check_settled()
         keys = [key for key in keys if self._scope.has(database, key)]
-        if database not in connection.databases:
+        if database not in self._keys.connection.databases:
             return [Entry(database, key, None) for key in keys]
-        return source.read(database, keys)
+        return self._keys.read(database, keys)

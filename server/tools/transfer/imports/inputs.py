@@ -113,7 +113,7 @@ def _find_manifest(path: Path, report: Report) -> Path | None:
         return manifest
     for log in (path.parent / "appendonlydir", path.parent / "appendonly.aof"):
         if path.suffix == ".rdb" and log.exists():
-            report.warn(f"{log} may have later writes than {path}; it can be imported instead")
+            report.refuse(f"{log} may have later writes than {path}; it can be imported instead")
     return None
 
 

@@ -18,7 +18,7 @@ from everwrite.server.commands.rdb.redis_bloom import NOT_CONVERTIBLE
 from everwrite.server.commands.rdb.values import Entry, RdbError, Stream
 from everwrite.server.tools.transfer.connection import Connection, Words
 from everwrite.server.tools.transfer.imports.replay import logged_commands
-from everwrite.server.tools.transfer.indexes import DEFINES_INDEX, warn_of_saved_indexes
+from everwrite.server.tools.transfer.indexes import DEFINES_INDEX, check_saved_indexes
 from everwrite.server.tools.transfer.loader import ARGUMENT_BYTES_MAX, Loader
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
@@ -44,7 +44,7 @@ class LogReplay:
         loader = Loader(self._scratch.connection, self._report, base)
         loader.replace(base.entries())
         loader.load_code(base.libraries, base.scripts)
-        warn_of_saved_indexes(base.indexes, self._report)
+        check_saved_indexes(base.indexes, self._report)
         major = base.auxiliary.get(b"redis-ver", b"")[:4].partition(b".")[0]
         self._source_major = int(major) if major.isdigit() else 0
 
@@ -75,9 +75,9 @@ class LogReplay:
             self._skip(words, f"the target has no database {self._database}")
         elif name in (b"FLUSHALL", b"FLUSHDB"):
             self._send()
-            self._scratch.delete_keys(None if name == b"FLUSHALL" else [self._database])
+            self._scratch.delete_keys(self._scratch.key_batches(None if name == b"FLUSHALL" else [self._database]))
         elif DEFINES_INDEX.match(name):
-            self._report.warn(f"the log's commands on the search index {shown_key(words[1])} are left out")
+            self._report.refuse(f"the log's commands on the search index {shown_key(words[1])} are left out")
         elif name.startswith(b"BF.") and len(words) > 1:
             self._report.skip(Entry(self._database, words[1], None), NOT_CONVERTIBLE)
         elif size > ARGUMENT_BYTES_MAX and max(map(len, words)) > ARGUMENT_BYTES_MAX:

@@ -1,7 +1,8 @@
-"""Keeps an import from overwriting or deleting what an application has written since the import's own writes.
+"""Keeps an import from overwriting or deleting what it has not written itself.
 
 A key's state has the timestamp of its last write. The import knows the timestamp after its last copy, and that of each
 key that it has written since, so any newer one is an application's. The cluster stores only the newest of these.
+A key from before the last copy is the import's only if an earlier copy has written it.
 """
 
 from __future__ import annotations
@@ -11,15 +12,16 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import Final
 
 from everwrite.errors import ConfigError
 from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.control.operations.transfer_records import Activity, Transfer
 from everwrite.server.tools.transfer.activity import is_unchanged
-from everwrite.server.tools.transfer.comparison import TTLS_DIFFER, batches, difference
+from everwrite.server.tools.transfer.comparison import TTLS_DIFFER, batches, difference, library_name
 from everwrite.server.tools.transfer.connection import Connection
+from everwrite.server.tools.transfer.key_set import KeySet
 from everwrite.server.tools.transfer.registration import Registration
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
@@ -30,22 +32,16 @@ __all__ = ["OverwriteGuard"]
 # Beyond so many keys, the older half of the import's own writes are merged into one timestamp.
 REMEMBERED_MAX = 500_000
 _KEYS_PER_COMMAND: Final = 1000
+_ADVICE: Final = "To replace them with the source's, add --overwrite"
 
 Key = tuple[int, bytes]
 KeyBatches = Iterable[tuple[int, Sequence[bytes]]]
 
 
-class Conflict(NamedTuple):
-    """A key that an application has changed, and when; 0 if that is not known."""
-
-    entry: Entry
-    timestamp: int
-
-
 class OverwriteGuard:
     """Guards the keys of `target`, unless told to `overwrite` them. `evicting` are the databases that evict keys.
 
-    Its checks raise ConfigError. They pass if the cluster cannot register transfers.
+    Its checks raise ConfigError. If the cluster cannot register transfers, only `check_copy` works, by values.
     """
 
     def __init__(
@@ -60,7 +56,7 @@ class OverwriteGuard:
         self._values_until = earlier.progress.values_until if earlier else 0
         self._deletes_until = earlier.progress.writes_until if earlier else 0
         self._own: dict[Key, int] = {}
-        # `check_repeat` has found that no write up to this one would be lost.
+        # `check_copy` has found that no write up to this one would be lost.
         self._checked_until = 0
         self._evicts = bool(evicting)
         self._evicting = range(1 << 16) if earlier and earlier.evicts and not evicting else evicting
@@ -69,7 +65,9 @@ class OverwriteGuard:
         # Not the time for which they followed, which would excuse an application's writes for days.
         self._other_copies = [span for each in others for span in _copies_of(each) if span[1] > self._values_until]
         self._was_flushed = any(each.deletes and each.run > self._values_until for each in others)
-        self._copied_until = max((last for _, last in _copies_of(earlier)), default=0) if earlier else 0
+        self._copies = _copies_of(earlier) if earlier else []
+        self._copied_until = max((last for _, last in self._copies), default=0)
+        self._copied_from = max((first for first, _ in self._copies), default=earlier.run if earlier else 0)
 
     def close(self) -> None:
         """Close its connection."""
@@ -82,47 +80,87 @@ class OverwriteGuard:
         self._values_until = max(registration.progress.values_until, self._checked_until)
         self._deletes_until = max(registration.progress.writes_until, self._checked_until)
 
-    def warn_of_lost_deletes(self) -> None:
-        """Warn if the cluster no longer knows all keys that have been deleted since the last run."""
+    def check_lost_deletes(self) -> None:
+        """Refuse if the cluster no longer knows all keys that have been deleted since the last run."""
         is_guarded = self._registration.earlier is not None and not self._overwrite and not self._was_flushed
         if is_guarded and self._registration.has_lost_deletes(self._deletes_until):
-            self._report.warn(
+            self._report.refuse(
                 "the cluster has had more deletes since the last import than it remembers: if an application has "
                 "deleted keys or elements of this source, or changed its bitmaps, this import may undo that"
             )
 
-    def check_repeat(self, entries: Callable[[], Iterable[Entry]], source: Callable[[], Activity | None]) -> None:
-        """Check all `entries` of a full copy before it begins, if an earlier run may have written them."""
-        earlier, survey = self._registration.earlier, self._registration.survey
-        if earlier is None or survey is None or self._overwrite:
+    def check_libraries(self, codes: Collection[bytes]) -> None:
+        """Check that a first import replaces no function library."""
+        if self._overwrite or self._registration.earlier or not codes:
+            return
+        present = self._target.libraries()
+        for code in codes:
+            if present.get(name := library_name(code), code) != code:
+                raise ConfigError(
+                    f"the cluster has another function library {name.decode()}, so nothing was imported. {_ADVICE}"
+                )
+
+    def check_copy(self, entries: Callable[[], Iterable[Entry]], source: Callable[[], list[Activity]]) -> None:
+        """Check all `entries` of a full copy before it begins."""
+        earlier, survey, target = self._registration.earlier, self._registration.survey, self._target
+        started = self._registration.clock()
+        # A region can forward the writes of keys that it does not list.
+        if self._overwrite or not (earlier or target.connection.residency_warning or next(target.key_batches(), None)):
             return
         # While the source is as it was, the cluster has made any difference.
-        peers = earlier.progress.peers if earlier.region == survey.region and not self._was_flushed else []
-        compares = bool(peers) and is_unchanged(peers[0], source())
-        written, different, started = _Tally(), _Tally(), self._registration.clock()
-        for database, batch in batches(entries()):
-            if not self._target.connection.has_database(database):
-                continue
-            keys = [*batch]
-            stamps = dict(zip(keys, self._last_writes(database, keys), strict=True))
-            newer = {key for key, stamp in stamps.items() if self._is_foreign(database, key, stamp)}
-            reads_all = compares and self._may_have_deleted(database)
-            for copy in self._target.read(database, keys if reads_all else [*newer]):
-                entry, stamp = batch[copy.key], abs(stamps[copy.key])
-                if not (reason := difference(entry, copy, int(time.time() * 1000))):
-                    continue
-                if copy.key in newer:
-                    written.add(Conflict(entry, stamp))
-                if copy.key in newer or not (reason == TTLS_DIFFER or self._is_copied(stamp)):
-                    different.add(Conflict(entry, 0))
-        compares = compares and is_unchanged(peers[0], source())
-        self._refuse(different if compares else written, "nothing was imported")
+        is_same_place = earlier and survey and earlier.region == survey.region and not self._was_flushed
+        peers = earlier.progress.peers if earlier and is_same_place else []
+        compares = is_unchanged(peers, source())
+        written, different = _Tally(), _Tally()
+        with KeySet() as seen:
+            for database, batch in batches(entries()):
+                if target.connection.has_database(database):
+                    self._compare(database, batch, written, different if compares else None)
+                    seen.add_new(database, batch if self._copies else ())
+            compares = compares and is_unchanged(peers, source())
+            self._refuse(different if compares else written, "nothing was imported")
+            if not compares:
+                self.check_lost_deletes()
+                self._check_leftovers(seen)
         self._checked_until = started
-        if not compares:
-            self.warn_of_lost_deletes()
-        if earlier.progress.state == "cancelled" and next(self._target.key_batches(), None):
-            self._report.warn(
-                "keys that the source has deleted since the cancelled import stay, unless you add --flush"
+
+    def _compare(self, database: int, batch: dict[bytes, Entry], written: _Tally, different: _Tally | None) -> None:
+        """Count the keys that differ and are not the import's in `written`, and all that differ in `different`."""
+        keys = [*batch]
+        if not self._is_active:
+            for copy in self._target.read_present(database, keys):
+                if copy.value is not None and difference(batch[copy.key], copy, int(time.time() * 1000)):
+                    written.add(copy, is_older=True)
+            return
+        stamps = dict(zip(keys, self._last_writes(database, keys), strict=True))
+        older = {key for key, stamp in stamps.items() if self._is_older(database, key, stamp)}
+        foreign = older.union(key for key, stamp in stamps.items() if self._is_newer(database, key, stamp))
+        reads_all = different is not None and self._may_have_deleted(database)
+        for copy in self._target.read_present(database, keys if reads_all else [*foreign]):
+            stamp = stamps[copy.key]
+            if not (reason := difference(batch[copy.key], copy, int(time.time() * 1000))):
+                continue
+            if copy.key in foreign:
+                written.add(copy, is_older=copy.key in older or not self._registration.earlier)
+            if different is not None and (copy.key in foreign or not (reason == TTLS_DIFFER or self._was_reset(stamp))):
+                different.add(copy, is_older=copy.key in older)
+
+    def _check_leftovers(self, seen: KeySet) -> None:
+        """Refuse a repeated copy after which the keys that its source has deleted meanwhile would stay."""
+        leftovers = _Tally()
+        for database, listed in self._target.key_batches() if self._copies else ():
+            keys = seen.add_new(database, listed)
+            for key, stamp in zip(keys, self._last_writes(database, keys), strict=True):
+                if self._is_older(database, key, stamp):
+                    # The cluster was in use, so an application may have written the others during the copy.
+                    self._report.warn("any keys that the source has deleted since its last import stay")
+                    return
+                if 0 < stamp <= self._values_until:
+                    leftovers.add(Entry(database, key, None))
+        if leftovers:
+            self._report.refuse(
+                f"the source no longer has {plural(leftovers.count, 'key')} of its last import, such as "
+                f"{leftovers.example}, which would stay: start over with --flush, unless the cluster is in use"
             )
 
     def check_flush(self, key_batches: KeyBatches) -> None:
@@ -162,6 +200,8 @@ class OverwriteGuard:
         if not only_deletes:
             registration.progress.values_until = self._values_until = self._deletes_until
             registration.progress.copied_until = self._copied_until = self._deletes_until
+            self._copies.append((registration.run, self._copied_until))
+            self._copied_from = registration.run
             self._own.clear()
         registration.lease("none")
 
@@ -180,8 +220,8 @@ class OverwriteGuard:
         for database, key in keys:
             if database in self._target.connection.databases:
                 names[database].append(key)
-        if not self._overwrite and self._tally(names.items(), deleted):
-            tally = self._tally(chain(names.items(), later), deleted)
+        if not self._overwrite and self._tally(names.items(), deleted, with_older=True):
+            tally = self._tally(chain(names.items(), later), deleted, with_older=True)
             self._refuse(tally, "the import has stopped before changing any of them")
         self._registration.lease("deletes" if len(deleted) == len(keys) else "all")
         yield
@@ -197,27 +237,35 @@ class OverwriteGuard:
             self._own = {key: stamp for key, stamp in self._own.items() if stamp > median}
             self._values_until, self._deletes_until = max(self._values_until, median), max(self._deletes_until, median)
 
-    def _tally(self, key_batches: KeyBatches, deleted: Collection[Key] = ()) -> _Tally:
+    def _tally(self, key_batches: KeyBatches, deleted: Collection[Key] = (), *, with_older: bool = False) -> _Tally:
         tally = _Tally()
         for database, keys in key_batches:
             stamps = self._last_writes(database, keys)
             if not any(stamps):
                 continue
             for key, stamp in zip(keys, stamps, strict=True):
-                if self._is_foreign(database, key, stamp) and not (stamp < 0 and (database, key) in deleted):
-                    tally.add(Conflict(Entry(database, key, None), abs(stamp)))
+                if self._is_newer(database, key, stamp) and not (stamp < 0 and (database, key) in deleted):
+                    tally.add(Entry(database, key, None), abs(stamp))
+                elif with_older and self._is_older(database, key, stamp):
+                    tally.add(Entry(database, key, None), is_older=True)
         return tally
 
-    def _is_foreign(self, database: int, key: bytes, stamp: int) -> bool:
-        timestamp = abs(stamp)
-        if timestamp <= (self._values_until if stamp > 0 else self._deletes_until):
+    def _is_newer(self, database: int, key: bytes, stamp: int) -> bool:
+        """Whether another client has written or deleted a key since the import did."""
+        if abs(stamp) <= max(
+            self._values_until if stamp > 0 else self._deletes_until, self._own.get((database, key), 0)
+        ):
             return False
-        if timestamp <= self._own.get((database, key), 0) or (stamp < 0 and not self._may_have_deleted(database)):
-            return False
-        return not self._is_copied(timestamp)
+        return stamp > 0 or (self._may_have_deleted(database) and not self._was_reset(stamp))
 
-    def _is_copied(self, timestamp: int) -> bool:
-        return any(first < timestamp <= last for first, last in self._other_copies)
+    def _is_older(self, database: int, key: bytes, stamp: int) -> bool:
+        """Whether another client has written a key before the import's last copy."""
+        is_copied = any(first < stamp <= last for first, last in self._copies)
+        return 0 < stamp <= self._copied_from and not is_copied and (database, key) not in self._own
+
+    def _was_reset(self, stamp: int) -> bool:
+        """Whether it is a delete by the --flush of another import."""
+        return any(first < -stamp <= last for first, last in self._other_copies)
 
     def _may_have_deleted(self, database: int) -> bool:
         """Whether a missing key means that an application has deleted it. A flush asks for a new copy."""
@@ -237,19 +285,19 @@ class OverwriteGuard:
             # Some keys cannot share a command, and some cannot be read in this region.
             for single in connection.pipeline([(b"EW.WRITTEN", key) for key in group], database):
                 stamps += single if isinstance(single, list) else [0]
-                if str(single).startswith("NOPERM") and " to access " not in str(single):
-                    self._report.warn("without +ew.written, the import does not notice an application's writes")
+                if str(single).startswith("NOPERM") and " to access " not in str(single) and not self._overwrite:
+                    self._report.refuse("without +ew.written, the import may replace the cluster's own keys")
         return stamps
 
     def _refuse(self, tally: _Tally, outcome: str) -> None:
         if not tally:
             return
         # The next run has to find these keys too, although the import has written others since.
-        progress, before = self._registration.progress, max(tally.oldest - 1, 0)
-        progress.values_until = min(progress.values_until, before)
-        progress.writes_until = min(progress.writes_until, before)
+        progress = self._registration.progress
+        progress.values_until = min(progress.values_until, tally.oldest - 1)
+        progress.writes_until = min(progress.writes_until, tally.oldest - 1)
         self._registration.revoke()
-        raise ConfigError(f"{tally}, so {outcome}. To replace them with the source's, add --overwrite")
+        raise ConfigError(f"{tally}, so {outcome}. {_ADVICE}")
 
 
 def _copies_of(transfer: Transfer) -> list[tuple[int, int]]:
@@ -261,19 +309,20 @@ def _copies_of(transfer: Transfer) -> list[tuple[int, int]]:
 
 
 class _Tally:
-    """Counts conflicts. `oldest` is the lowest timestamp."""
+    """Counts keys. `oldest` is the lowest timestamp that was given."""
 
     def __init__(self) -> None:
-        self._count, self._first, self.oldest = 0, Entry(0, b"", None), 0
+        self.count, self.example, self.oldest, self._has_older = 0, "", 1 << 63, False
 
-    def add(self, conflict: Conflict) -> None:
-        if not self._count:
-            self._first, self.oldest = Entry(*conflict.entry[:2], None), conflict.timestamp
-        self._count, self.oldest = self._count + 1, min(self.oldest, conflict.timestamp)
+    def add(self, entry: Entry, timestamp: int = 1 << 63, *, is_older: bool = False) -> None:
+        self.count, self.example = self.count + 1, self.example or describe(entry)
+        self.oldest, self._has_older = min(self.oldest, timestamp), self._has_older or is_older
 
     def __bool__(self) -> bool:
-        return self._count > 0
+        return self.count > 0
 
     def __str__(self) -> str:
-        keys = plural(self._count, "key")
-        return f"an application has written or deleted {keys} since the import did, such as {describe(self._first)}"
+        keys = plural(self.count, "key")
+        if self._has_older:
+            return f"the source would replace {keys} that the cluster already has, such as {self.example}"
+        return f"an application has written or deleted {keys} since the import did, such as {self.example}"

@@ -29,9 +29,7 @@ _STORE_FIRST: Final = frozenset(
 _STORE_LAST: Final = frozenset({b"GEORADIUS", b"GEORADIUSBYMEMBER", b"SORT"})
 # PFADD may hash differently. RESTORE may have a relative TTL or a foreign type. PFCOUNT writes only a cache.
 # The others have conditions or durations that the target could judge differently.
-_NOT_REPLAYED: Final = frozenset(
-    {b"PFADD", b"PFCOUNT", b"RESTORE", b"RESTORE-ASKING", b"DELEX", b"HGETEX", b"MSETEX", b"XACKDEL", b"XDELEX"}
-)
+_NOT_REPLAYED: Final = frozenset({b"PFADD", b"PFCOUNT", b"RESTORE", b"RESTORE-ASKING", b"DELEX", b"HGETEX", b"MSETEX"})
 # A reply of 0 or null means that the key was not as in the source.
 _MUST_SUCCEED: Final = frozenset(
     {b"PEXPIREAT", b"PERSIST", b"LMOVE", b"RPOPLPUSH", b"SMOVE", b"RENAMENX", b"MSETNX", b"SETNX", b"EXISTS"}
@@ -83,8 +81,6 @@ def step_of(words: Words, database: int, received_ms: int, keys_of: Callable[[Wo
     keys = [(database, words[at]) for at in positions]
     if not keys and row_of(words) is None:
         return Step([(database, key) for key in keys_of(words)], [])
-    if name.startswith(b"BF."):
-        return Step(keys, [])  # the target lacks the filter's earlier items
     if name == b"SET":
         return Step(keys, _set(words, received_ms))
     if name == b"SETEX" or name == b"PSETEX":

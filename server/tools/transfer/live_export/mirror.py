@@ -100,7 +100,7 @@ class Mirror:
     def await_source(self) -> None:
         """Wait for writes that are still replicating. Raises ConfigError unless the source has the target's data."""
         connection, position = self._source.connection, self._position
-        self.scope = Scope(coverage=(coverage := await_coverage(connection, self._report)))
+        self.scope = Scope(coverage=(coverage := await_coverage(connection, self._report, is_export=True)))
         stores, region = known_stores(connection), connection.info(b"replication").get("region", "")
         if coverage is None or not stores:
             raise ConfigError(
@@ -126,6 +126,12 @@ class Mirror:
             except ConnectionLostError as error:
                 self._target.connection.failure = str(error)
         return self._position.consistent and not self._feed.stale
+
+    def write_aside(self, commands: Mapping[bytes, list[Command]]) -> None:
+        """Run commands for keys that the feed does not have, in one transaction. Raises ConnectionLostError."""
+        for key, words, reply in self._target.commit(commands, self._position):
+            if reason := failure_of(words, reply):
+                self._report.skip(entry_of(key), reason)
 
     def stop(self, differing: Iterable[bytes] = ()) -> None:
         """Save the checkpoint, with keys that the next run has to copy again."""
@@ -208,7 +214,7 @@ class Mirror:
             self._sweep = None
         covered = [key for key in keys if database < DATABASES and self.scope.has(database, key)]
         if len(covered) < len(keys):
-            self._report.warn(
+            self._report.fall_short(
                 "the target has keys that the source's region no longer sees; they stay, and get no updates"
             )
         if covered:

@@ -22,7 +22,7 @@ from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.tools.transfer.connection import Connection, Words, pack
 from everwrite.server.tools.transfer.live_export.mirror_feed import unfinished_keys
 from everwrite.server.tools.transfer.live_export.mirror_target import MirrorPosition, MirrorTarget, decode_position
-from everwrite.server.tools.transfer.redis_cluster import ClusterScanner, Primaries, Primary
+from everwrite.server.tools.transfer.redis_cluster import ClusterScanner, Primaries, Shard
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import export_checkpoint
@@ -37,8 +37,8 @@ class ClusterTarget(MirrorTarget):
         super().__init__(connection, overwrite=overwrite)
         connection.databases, self.databases = [0], frozenset([0])
         self._primaries = Primaries(connection)
-        self._names: dict[Primary, bytes] = {}
-        self._values: dict[Primary, bytes | None] = {}
+        self._names: dict[Shard, bytes] = {}
+        self._values: dict[Shard, bytes | None] = {}
         # The last position that all primaries have reached, and the checkpoints of an earlier layout.
         self._reached, self._orphans = MirrorPosition(), set[bytes]()
         self._history = ""
@@ -59,9 +59,7 @@ class ClusterTarget(MirrorTarget):
 
     def ask(self, database: int, commands: Sequence[Words]) -> list[Any]:
         """Each command goes to the primary of its key."""
-        return self._primaries.scatter(
-            commands, lambda words: words[2 if words[0] == b"XINFO" else 1], Primary.pipeline
-        )
+        return self._primaries.scatter(commands, lambda words: words[2 if words[0] == b"XINFO" else 1], Shard.pipeline)
 
     def load(self) -> MirrorPosition | None:
         """The oldest checkpoint; or one without a cursor, if they do not tell what each slot has."""
@@ -151,11 +149,11 @@ class ClusterTarget(MirrorTarget):
             # A proxy may have its own hash function.
             slot = key_slot(key[1:]) if self.connection.in_cluster_mode else key
             slots.setdefault(slot, []).extend((key, words) for words in its)
-        groups: dict[Primary, list[list[tuple[bytes, Command]]]] = {each: [] for each in self._names}
+        groups: dict[Shard, list[list[tuple[bytes, Command]]]] = {each: [] for each in self._names}
         for group in slots.values():
             groups[self._primaries.owner(group[0][0][1:])].append(group)
 
-        def requests(primary: Primary) -> Iterator[Command]:
+        def requests(primary: Shard) -> Iterator[Command]:
             for group in groups[primary]:
                 words = [each for _, each in group]
                 yield from words if len(words) == 1 else [(b"MULTI",), *words, (b"EXEC",)]
@@ -176,8 +174,8 @@ class ClusterTarget(MirrorTarget):
         return found
 
     def _exchange_all(
-        self, requests: Callable[[Primary], Sequence[Command]], *, may_refuse: bool = False
-    ) -> dict[Primary, list[Any]]:
+        self, requests: Callable[[Shard], Sequence[Command]], *, may_refuse: bool = False
+    ) -> dict[Shard, list[Any]]:
         """The primaries work at the same time. With `may_refuse`, an error that concerns only its key is a reply."""
         sent = {each: its for each in self._names if (its := requests(each))}
         with self._closing_on_error():

@@ -55,6 +55,7 @@ class MirrorPosition(msgspec.Struct, kw_only=True):
     indexes: list[tuple[int, bytes]] = []
     writes: dict[str, int] = {}
     staged: list[bytes] = []
+    moved: list[int] = []
 
 
 def decode_position(stored: bytes, side: str) -> MirrorPosition:

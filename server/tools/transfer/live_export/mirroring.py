@@ -10,15 +10,18 @@ from functools import partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from everwrite.crdt.database_keys import DATABASES
+from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES
 from everwrite.errors import ConnectionLostError, StorageError
 from everwrite.server.commands.rdb import hyperloglog
 from everwrite.server.commands.rdb.values import Entry
-from everwrite.server.commands.types.form_table import event_name_of, type_of
+from everwrite.server.commands.types.form_table import commands_of, event_name_of, type_of
 from everwrite.server.commands.types.hashes.form import NO_FIELD_TTLS
+from everwrite.server.common.placement.residency import left_out
+from everwrite.server.common.settings.coverage import name_gaps
 from everwrite.server.control.operations.transfer_records import Activity
+from everwrite.server.tools.transfer.all_regions import AllRegions
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
-from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, server_differences, verify_libraries
+from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, batches, server_differences, verify_libraries
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.imports import importing
 from everwrite.server.tools.transfer.imports.importing import Options
@@ -68,10 +71,13 @@ def export_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
     with Connection(source, report.notify) as ours, Connection(to, report.notify) as theirs:
         check_distinct(ours, theirs, writes=not options.verify_only)
         target_type = ClusterTarget if theirs.in_cluster_mode or hides_shards(theirs) else MirrorTarget
-        with closing(target_type(theirs, overwrite=options.overwrite)) as target:
-            export = _ServerExport(Scanner(ours, report), target, options, report)
+        with (
+            closing(target_type(theirs, overwrite=options.overwrite)) as target,
+            closing(AllRegions(ours, report)) as keys,
+        ):
+            export = _ServerExport(keys, target, options, report)
             if options.verify_only:
-                export.verify(Scope(coverage=await_coverage(ours, report)))
+                export.verify(export.survey())
                 IndexTransfer(ours, target.servers(), report).verify()
                 return
             identity = theirs.server_info.get("run_id", "")
@@ -90,7 +96,7 @@ def export_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
 
 
 class _ServerExport:
-    def __init__(self, source: Scanner, target: MirrorTarget, options: Options, report: Report) -> None:
+    def __init__(self, source: AllRegions, target: MirrorTarget, options: Options, report: Report) -> None:
         self._source, self._target, self._options, self._report = source, target, options, report
         self._copy = target.scanner(report)
         # The libraries that each server of the target has got, and its process at the time.
@@ -100,6 +106,19 @@ class _ServerExport:
         self._registration: Registration | None = None
         for each in source, *self._copy.servers():
             check_readable(each)
+
+    def survey(self) -> Scope:
+        """Refuse to leave keys out, and unless it only follows, find those of the other regions."""
+        report = self._report
+        if (coverage := await_coverage(self._source.connection, report, is_export=True)) is None:
+            return Scope()
+        if restricted := left_out(coverage.residency, coverage.region):
+            report.refuse(restricted)
+        if not self._options.follow:
+            self._source.add_others(coverage, self._target.databases)
+        elif regional := [gap for gap in coverage.gaps() if gap.instance != ALL_REGIONS]:
+            report.warn(f"the keys of {name_gaps(regional)} are not followed: the run without --follow copies them")
+        return Scope(coverage=coverage)
 
     def run(self, index: MirrorIndex, registration: Registration) -> bool:
         """Returns whether the export has ended, and left no checkpoint."""
@@ -116,7 +135,8 @@ class _ServerExport:
         if options.flush or self._target.ask(0, [(b"EXISTS", EXPORT_CHECKPOINT)]) != [1]:
             check_no_import(self._source)
             self._source.skip_filters()
-        mirror = Mirror(self._source, self._target, index, report)
+        self.survey()
+        mirror = Mirror(Scanner(self._source.connection, report), self._target, index, report)
         if not self._target.watch.probe and "everwrite_version" not in self._target.connection.server_info:
             report.warn("the target does not count its commands, so the export cannot notice another writer there")
         left = registration.earlier.progress.peers if registration.earlier else []
@@ -131,6 +151,7 @@ class _ServerExport:
             mirror.await_source()
         self._catch_up(mirror)
         writes, caught_up_at = mirror.writes, time.monotonic()
+        self._copy_other_regions(mirror)
         differing = self.verify(mirror.scope) if options.verify else []
         is_live = not options.follow and self._is_still_written(mirror, writes, caught_up_at)
         if earlier_skipped and not options.verify:
@@ -156,20 +177,36 @@ class _ServerExport:
         if self._registration:
             self._registration.progress.peers = [Activity(*each) for each in self._target.watch.expected.items()]
 
+    def _copy_other_regions(self, mirror: Mirror) -> None:
+        """Replace the copies of their regional keys. A run that follows only deletes those of an earlier one."""
+        source, position = self._source, mirror.position
+        position.moved = sorted({*position.moved, *source.moved})
+        for database, keys in self._copy.key_batches([n for n in position.moved if not source.has_own_keys(n)]):
+            mirror.write_aside({feed_key(database, key): [(b"UNLINK", key)] for key in keys})
+        position.moved = sorted(source.moved)
+        for database, batch in batches(source.entries(position.moved)):
+            held = [entry for entry in batch.values() if self._holds(entry)]
+            mirror.write_aside(
+                {
+                    feed_key(database, each.key): commands_of(each.key, value, each.expiry_ms)
+                    for each in held
+                    if (value := each.value) is not None
+                }
+            )
+            self._report.keys += len(held)
+
     def _is_still_written(self, mirror: Mirror, writes: int, caught_up_at: float) -> bool:
-        """Whether the cut-over of a resumed export has to be repeated. Any other export only warns."""
-        if self._report.resumed:
+        """Whether the cut-over has to be repeated."""
+        report = self._report
+        if report.resumed:
             time.sleep(max(caught_up_at + importing.QUIET_SECONDS - time.monotonic(), 0))
         while not mirror.advance():
             pass
         if mirror.writes == writes:
             return False
-        text = "the cluster is still being written: for a cut-over, stop the writers in all regions"
-        if self._report.resumed:
-            self._report.fail(f"{text}, and repeat the command")
-        else:
-            self._report.warn(f"{text} first")
-        return self._report.resumed
+        text = "the cluster is still being written: stop the writers in all regions, and repeat the command"
+        (report.fail if report.resumed else report.fall_short)(text)
+        return report.resumed or not report.ok
 
     def _follow(self, mirror: Mirror) -> None:
         source, target, stop = self._source.connection, self._target.connection, self._options.stop
@@ -237,8 +274,6 @@ class _ServerExport:
         report, total, differing = self._report, self._source.size(), list[bytes]()
         report.begin("verifying", lambda: min(report.verified / total, 1) if total else None)
         for entry, reason in server_differences(self._source, self._copy, report, scope, self._holds):
-            if reason == ONLY_IN_TARGET and report.has_skipped(entry):
-                continue
             report.only_in_target += reason == ONLY_IN_TARGET
             report.differ(entry, reason)
             if len(differing) < _RECOPIED_MAX and entry.database < DATABASES:

@@ -6,6 +6,7 @@ written. The export raises that number in the checkpoint before, or together wit
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final, cast
 
@@ -29,12 +30,14 @@ class TargetWatch:
     """
 
     def __init__(self, seed: Connection, *, overwrite: bool) -> None:
-        self._overwrite = overwrite
+        self._seed, self._overwrite = seed, overwrite
         # A node counts only the commands that it executes itself.
         is_redis = "run_id" in seed.server_info and "everwrite_version" not in seed.server_info
         counts = is_redis and "cmdstat_info" in parse_info(seed.pipeline([_INFO])[0])
         self.probe: list[Words] = [_INFO] * counts
         self.expected: dict[str, int] = {}
+        if counts:
+            is_write(seed, "set")  # reads COMMAND now, which a transaction would only queue
         self._names: dict[str, str] = {}
         self._seen: dict[str, int] = {}
 
@@ -52,7 +55,7 @@ class TargetWatch:
             fields = parse_info(reply)
             run_id, promotion = fields.get("run_id", ""), fields.get("master_replid2", "").strip("0")
             self._names[server] = name = f"{run_id}/{promotion}"
-            writes = count_writes({field: text for field, text in fields.items() if field.startswith("cmdstat_")})
+            writes = count_writes(self._seed, fields)
             if name in self.expected:
                 # CONFIG RESETSTAT has lowered the count, or the last commands were lost.
                 allowed = writes if writes < self._seen[name] else self.expected[name]
@@ -76,4 +79,5 @@ class TargetWatch:
     def allow(self, server: Connection, commands: Iterable[Command]) -> None:
         """Expect commands that are about to be sent to a server of the last `check`."""
         if name := self._names.get(str(server.endpoint)):
-            self.expected[name] += sum(is_write(cast("bytes", words[0]).decode().lower()) for words in commands)
+            sent = Counter(cast("bytes", words[0]) for words in commands)
+            self.expected[name] += sum(n for each, n in sent.items() if is_write(self._seed, each.decode().lower()))

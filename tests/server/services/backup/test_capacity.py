@@ -57,8 +57,7 @@ def test_data_that_exceeds_a_disk_is_refused_unless_it_compresses(ew, server, to
         server.redis.flushall()
         server.redis.rpush("list", *(value() for _ in range(2000)))
         if tool == "restore":
-            ew.backup(server)
-            return ew.run("restore", "repo", "--node", small.address)
+            return ew.run("restore", "repo", "--node", small.address, f"--backup={ew.backup(server)['id']}")
         ew.json("export", "dump.rdb", "--force", f"--from=127.0.0.1:{server.node.ports['redis']}")
         return ew.run("import", "dump.rdb", f"--to=127.0.0.1:{small.node.ports['redis']}")
 

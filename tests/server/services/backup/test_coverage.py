@@ -168,14 +168,14 @@ def test_a_restore_overwrites_from_a_much_older_backup_only_if_it_is_named(ew, s
         status, _, err = ew.run("restore", "repo", f"--node={server.address}", *options)
         return status == 1 and f"--backup {old.id} or --backup {new.id}" in err
 
-    assert [is_refused(f"--existing={each}") for each in ("replace", "overwrite", "keep")] == [True, True, False]
+    assert [is_refused(f"--existing={each}") for each in ("replace", "overwrite", "keep")] == [True, True, True]
     assert server.redis.get("cart") == b"new"
     ew.restore(server, "--existing=replace", f"--backup={old.id}")
     assert server.redis.get("cart") == b"old"
     server.redis.flushall()
     assert is_refused("--existing=overwrite", "--before-flush")
     for backup, value in ((new, b"new"), (old, b"old")):
-        ew.restore(server, "--existing=overwrite", "--before-flush", f"--backup={backup.id}")
+        ew.restore(server, "--existing=overwrite", "--before-flush", f"--backup={backup.id}", "--allow-inexact")
         assert server.redis.get("cart") == value
 
 
@@ -241,7 +241,8 @@ def test_a_bootstrapping_node_gives_no_backup_that_passes_for_complete(ew, serve
     assert not ew.json("backups", "delete", "repo", good["id"], "--dry-run")["cluster"]["complete"]
     assert "no backup has the keys of all databases" in ew.output("backups", "delete", "repo", good["id"])
     assert ew.run("backups", "check", "repo")[0] == 1
-    assert (ew.restore(server, "--existing=replace")["deleted"], server.redis.dbsize()) == (0, 2)
+    assert "may lack any key" in ew.refusal(1, "restore", "repo", node, "--existing=replace")
+    assert (ew.restore(server, "--existing=replace", "--allow-inexact")["deleted"], server.redis.dbsize()) == (0, 2)
     ew.output("backups", "delete", "repo", ew.json("backups", "list", "repo")["backups"][0]["id"])
     assert ew.objects("archive") == ew.objects("log") == []
 

@@ -80,7 +80,8 @@ def test_unavailable_indexes_do_not_end_a_restore(server, ew, ask, monkeypatch):
         raise BackupError("UNAVAILABLE")
 
     monkeypatch.setattr(IndexClient, "describe", give_up)
-    assert names(ew.restore(server, "--existing=keep"), "indexes_refused") == "abc"
+    assert ew.run("restore", "repo", "--node", server.address, "--existing=keep")[0] == 1
+    assert names(ew.restore(server, "--existing=keep", "--allow-inexact"), "indexes_refused") == "abc"
 
 
 def test_a_refused_index_is_named(server, ew, ask, monkeypatch):

@@ -224,7 +224,8 @@ def test_a_prefix_is_restored_beside_live_keys(ew, server):
     client.sadd("a*[:set", "new")
     keys = ["a*[:same", "a*[:gone", "a*[:extra", "ab"]
     assert "--existing keep" in ew.refusal(1, "restore", "repo", "--node", server.address, "--prefix=a*[:")
-    assert ew.restore(server, "--database=1")["restored"] == 0
+    assert "database 0 has some" in ew.refusal(1, "restore", "repo", "--node", server.address, "--database=1")
+    assert "take no patterns" in ew.refusal(1, "restore", "repo", "--node", server.address, "--prefix=b*")
     assert client.mget(keys) == [b"new", None, b"new", b"new"]
     for existing, counts, values, members in [
         ("keep", (1, 2, 0), [b"new", b"old", b"new", b"new"], 2),
@@ -238,6 +239,20 @@ def test_a_prefix_is_restored_beside_live_keys(ew, server):
         assert preview == result | {"dry_run": True}
         assert (result["restored"], result["kept"], result["deleted"]) == counts
         assert (client.mget(keys), client.scard("a*[:set")) == (values, members)
+
+
+@pytest.mark.slow
+def test_one_key_is_restored_without_those_that_begin_like_it(ew, server):
+    client, restore = server.redis, ("restore", "repo", "--node", server.address)
+    client.mset({"cart:1": "old", "cart:10": "old"})
+    ew.backup(server)
+    client.pipeline().delete("cart:1").mset({"cart:10": "new", "cart:11": "new"}).execute()
+    assert ew.restore(server, "--key=cart:1")["restored"] == 1
+    assert "already has keys" in ew.refusal(1, *restore, "--key=cart:1")
+    assert ew.restore(server, "--key=cart:1", "--existing=replace")["deleted"] == 0
+    assert "none matches" in ew.refusal(1, *restore, "--key=cart:")
+    assert "excludes" in ew.refusal(2, *restore, "--key=a", "--prefix=a")
+    assert client.mget("cart:1", "cart:10", "cart:11") == [b"old", b"new", b"new"]
 
 
 @pytest.mark.slow
@@ -335,7 +350,8 @@ def test_keys_that_have_expired_since_are_counted(ew, server, monkeypatch):
     ew.backup(server)
     server.redis.flushall()
     monkeypatch.setattr(key_writer, "time", type("Later", (), {"time": lambda: FAR_MS / 1000, "monotonic": float}))
-    assert (ew.restore(server)["expired"], server.redis.dbsize()) == (1, 0)
+    assert "have expired since" in ew.refusal(1, "restore", "repo", "--node", server.address)
+    assert (ew.restore(server, "--allow-empty")["expired"], server.redis.dbsize()) == (1, 0)
 
 
 @pytest.mark.slow

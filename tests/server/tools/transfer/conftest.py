@@ -37,13 +37,13 @@ class Transfer(Both):
         """Lazy, because a test that only imports files also runs with recorded replies."""
         return local(self.redis.port)
 
-    def from_file(self, path, **flags):
-        report = Report(self.messages.append)
+    def from_file(self, path, allow_inexact=False, **flags):
+        report = Report(self.messages.append, allow_inexact=allow_inexact)
         import_file(path, self.target, Options(**flags), report)
         return report
 
-    def from_server(self, **flags):
-        report = Report(self.messages.append)
+    def from_server(self, allow_inexact=False, **flags):
+        report = Report(self.messages.append, allow_inexact=allow_inexact)
         import_server(self.source, self.target, Options(**flags), report)
         return report
 

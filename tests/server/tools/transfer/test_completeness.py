@@ -160,15 +160,18 @@ def shard(transfer, folder, first, last):
         yield pair
 
 
-@pytest.mark.parametrize("last", [8000, pytest.param(16383, marks=pytest.mark.soak)])
-def test_a_managed_cluster_is_followed_within_its_slots(transfer, tmp_path, last):
-    # The tag b is in slot 3300, and a in 15495.
-    others = [b"{a}other"] * (last < 15495)
-    run(transfer.ours, [["set", key, 1] for key in others])
-    with shard(transfer, tmp_path, 0, last) as pair:
+@pytest.mark.soak
+def test_a_managed_cluster_is_followed_by_scans(transfer, tmp_path):
+    with shard(transfer, tmp_path, 0, 16383) as pair:
         run(pair.theirs, [["set", "{b}early", 1]])
         with pair.following():
             run(pair.theirs, [["del", "{b}early"], ["rpush", "{b}late", 1], ["config", "resetstat"]])
         assert pair.from_server(verify=True).problems == []
         assert b"errorstat_" not in pair.theirs.ask("info", "errorstats")
-    assert sorted(decode(transfer.ours.ask("keys", "*"))) == [*others, b"{b}late"]
+    assert decode(transfer.ours.ask("keys", "*")) == [b"{b}late"]
+
+
+@pytest.mark.soak
+def test_a_cluster_that_lacks_slots_is_refused(transfer, tmp_path):
+    with shard(transfer, tmp_path, 0, 8000) as pair, pytest.raises(ConfigError, match="8,383 slots have no primary"):
+        pair.from_server()

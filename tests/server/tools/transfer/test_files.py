@@ -42,7 +42,7 @@ def entries_of(data):
 def test_the_file_of_a_real_server_is_imported(transfer, name):
     run(transfer.theirs, COMMON + ([] if name in ("redis-6.2", "redis-7.0") else FIELD_TTLS))
     run(transfer.ours, [["hset", "list", "replaced", 1], ["set", "text", "old", "ex", 1000]])
-    report = transfer.from_file(FILES / f"{name}.rdb", verify=True)
+    report = transfer.from_file(FILES / f"{name}.rdb", verify=True, overwrite=True)
     assert (report.problems, report.warnings, report.expired) == ([], [], 1)
     assert report.keys == report.verified - 1 >= 22
     transfer.compare_databases()

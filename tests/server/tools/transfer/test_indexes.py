@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from everwrite.client.replies import ErrorReply
+from everwrite.errors import ConfigError
 from everwrite.server.commands.rdb.values import MODULE_NAME_LETTERS
 from everwrite.server.services.backup.index_copies import IndexClient, IndexName, IndexRefused, is_equivalent
 from everwrite.server.tools.assessment import assessing, findings
@@ -213,10 +214,10 @@ def test_unchanged_definitions_take_few_round_trips(source, target, intercept):
 
 @both_tools
 @pytest.mark.parametrize("word", [b"FT._LIST", b"rich"])
-def test_an_unreadable_index_fails_verification(tool, source, target, intercept, word):
+def test_an_unreadable_index_is_a_failure(tool, source, target, intercept, word):
     intercept(source, {word: ErrorReply("NOPERM")})
-    for flag in "verify", "verify_only":
-        [reason] = reasons(copy(tool, source, target, **{flag: True}))
+    for flags in {}, {"verify_only": True}:
+        [reason] = reasons(copy(tool, source, target, **flags))
         assert "NOPERM" in reason
 
 
@@ -245,7 +246,8 @@ def test_commands_of_a_replication_stream(source, target):
     link = SimpleNamespace(received=0, replication_id="", next_chunk=lambda _: chunks and chunks.pop())
     copy, unregistered = Scanner(target, report), Registration(target.endpoint, "import", "a", "", report)
     guard = OverwriteGuard(copy, unregistered, report, (), overwrite=False)
-    follower = Follower(link, Scanner(source, report), copy, Checkpoint(target, "a"), position, guard, report)
+    indexes, checkpoint = IndexTransfer(source, [target], report), Checkpoint(target, "a")
+    follower = Follower(link, Scanner(source, report), copy, checkpoint, position, position, guard, indexes, report)
 
     def stream(command):
         chunks.append((1, pack(tuple(command.encode().split()))))
@@ -254,12 +256,20 @@ def test_commands_of_a_replication_stream(source, target):
 
     assert stream(f"FT._CREATEIFNX rich {RICH}") == stream("FT._ALIASADDIFNX alias rich") == [b"rich"]
     assert reasons(report) == ["the command FT._ALIASADDIFNX is not supported"]
+    # A filter is neither read nor deleted: the application may be filling the target's.
+    target.run("BF.ADD seen ada")
+    received = source.received_bytes
+    stream("BF.ADD seen eve")
+    assert (source.received_bytes, target.run("BF.EXISTS seen ada"), report.skipped) == (received, 1, 2)
     source.run("FLUSHDB")
     assert stream("FLUSHDB") == []
 
 
 def test_files_say_what_they_leave_out(source, target, tmp_path):
-    path, report = tmp_path / "dump", Report(print)
+    path, report = tmp_path / "dump", Report(print, allow_inexact=True)
+    with pytest.raises(ConfigError, match="'rich' is left out"):
+        export_file(source.endpoint, path, None, Report(print))
+    assert not path.exists()
     export_file(source.endpoint, path, None, report)
     assert [each.partition(" is left out")[0] for each in report.warnings] == [
         "the search index 'rich'",
@@ -272,7 +282,7 @@ def test_files_say_what_they_leave_out(source, target, tmp_path):
 
     def warnings(content):
         path.write_bytes(content)
-        report = copy(import_file, path, target)
+        import_file(path, target.endpoint, Options(), report := Report(print, allow_inexact=True))
         assert (report.ok, report.keys) == (True, 1)
         return [each.partition(",")[0] for each in report.warnings]
 

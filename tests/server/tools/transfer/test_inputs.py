@@ -145,7 +145,7 @@ def test_the_append_only_file_of_a_real_server(transfer, tmp_path, program, prea
             assert pair.from_server(verify_only=True).problems == []
         if base:
             shutil.copy(base, tmp_path)
-            assert "the later writes" in pair.from_file(tmp_path / base.name, verify=True).problems[0]["reason"]
+            assert "the later writes" in pair.from_file(tmp_path / base.name, overwrite=True).problems[0]["reason"]
             max(tmp_path.glob("*/*.incr.aof")).unlink()
             with pytest.raises(ConfigError, match=r"cannot read .*incr\.aof"):
                 pair.from_file(base.parent)

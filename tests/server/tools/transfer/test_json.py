@@ -45,7 +45,7 @@ def payload(version, *items):
 
 def test_a_file_of_redisjson_is_imported_and_exported_unchanged(transfer, tmp_path):
     run(transfer.ours, [["hset", "user", "replaced", 1], ["json.set", "array", "$", '{"old":1}']])
-    report = transfer.from_file(SAVED, verify=True)
+    report = transfer.from_file(SAVED, verify=True, overwrite=True)
     assert (report.problems, report.warnings, report.keys) == ([], [], len(DOCUMENTS))
     assert json.dumps(documents(transfer.ours), sort_keys=True) == json.dumps(DOCUMENTS, sort_keys=True)
     assert decode(transfer.ours.ask("pexpiretime", "user")) == LATER

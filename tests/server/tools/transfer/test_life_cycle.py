@@ -21,7 +21,7 @@ from everwrite.server.tools.transfer.report import Report
 from tests.server.commands.auth.conftest import running
 from tests.server.tools.transfer.conftest import SOURCE_OPTIONS
 from tests.server.tools.transfer.live_export.test_mirror import Export
-from tests.server.tools.transfer.samples import LATER, fill, run
+from tests.server.tools.transfer.samples import LATER, LIBRARY, fill, run
 from tests.server.tools.transfer.workload import write
 from tests.support import eventually, free_port
 from tests.support.differential import commands_of, decode, redis_server
@@ -210,7 +210,7 @@ def test_a_forgotten_delete_is_noticed_after_a_restart(redis, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("way", ["repeated", "resumed"])
 @pytest.mark.parametrize("overflows", [False, True])
-def test_deletes_of_other_keys_need_no_flag(pair, monkeypatch, way, overflows):
+def test_deletes_of_other_keys_need_a_flag_only_once_they_are_forgotten(pair, monkeypatch, way, overflows):
     pair.old("sadd {a}tags a")
     with pair.following() if way == "resumed" else nullcontext():
         assert way == "resumed" or pair.from_server().ok
@@ -224,8 +224,10 @@ def test_deletes_of_other_keys_need_no_flag(pair, monkeypatch, way, overflows):
     if overflows:
         eventually(lambda: decode(pair.ours.ask("ew.import", "forgotten")) > written)
     pair.old("sadd {a}tags b / set {a}new 1")
-    report = pair.from_server(verify=True)
-    assert (report.problems, any("more deletes" in each for each in report.warnings)) == ([], overflows)
+    if overflows:
+        with pytest.raises(ConfigError, match=r"more deletes .* --allow-inexact"):
+            pair.from_server()
+    assert pair.from_server(verify=True, allow_inexact=overflows).problems == []
 
 
 @pytest.mark.soak
@@ -241,17 +243,73 @@ def test_a_delete_that_is_forgotten_while_an_import_runs_is_not_undone(pair):
 
 
 @pytest.mark.parametrize("scan", [False, True])
-def test_keys_that_only_imports_have_written_need_no_flag(pair, scan, tmp_path):
+def test_keys_that_only_this_import_has_written_need_no_flag(pair, scan):
+    pair.app("set unrelated 1")
     fill(pair.theirs)
-    export_file(pair.source, tmp_path / "dump.rdb", None, Report(print))
     for seed in range(2):
         assert pair.from_server(scan=scan, verify=True).ok
         assert pair.from_server(scan=scan, verify=True).ok
         pair.app("incr unrelated")
-        assert pair.from_file(tmp_path / "dump.rdb").ok
         write(pair.theirs, seed, 100)
     pair.app("flushall")
     assert pair.from_server(scan=scan, verify=True).ok
+
+
+@pytest.mark.parametrize("way", ["psync", "scan", "file", "unregistered"])
+@pytest.mark.parametrize("live", ["set balance 7", "set balance 100 ex 1000", "ew.setmax jobs 7", "hset cart tea 1"])
+def test_a_first_import_replaces_no_key(pair, tmp_path, way, live):
+    def run_import(**flags):
+        return pair.from_file(path, **flags) if way == "file" else pair.from_server(scan=way == "scan", **flags)
+
+    for each in (records := pair.server.node.web.transfers.records).all():
+        records.forget(each)
+    pair.old(SHOP)
+    export_file(pair.source, path := tmp_path / "dump.rdb", None, Report(print))
+    # An equal key is no conflict.
+    pair.app(f"{live} / set bits abc / acl setuser plain on nopass ~* +@all -ew.import")
+    if way == "unregistered":
+        pair.target = dataclasses.replace(pair.target, credentials=lambda: ("plain", b"any"))
+    before = pair.content()
+    for dry_run in True, False:
+        with pytest.raises(ConfigError, match=r"would replace 1 key that the cluster already has.* --overwrite"):
+            run_import(dry_run=dry_run)
+    assert (pair.content(), pair.operations()) == (before, [])
+    assert run_import(overwrite=True, verify=True).ok
+
+
+def test_a_first_import_replaces_no_function(pair, tmp_path):
+    run(pair.theirs, [["function", "load", LIBRARY]])
+    run(pair.ours, [["function", "load", LIBRARY + " "]])
+    export_file(pair.source, tmp_path / "dump.rdb", None, Report(print))
+    with pytest.raises(ConfigError, match="has another function library"):
+        pair.from_file(tmp_path / "dump.rdb")
+
+
+@pytest.mark.parametrize("way", ["followed", "resumed", "repeated"])
+def test_a_key_from_before_the_import_is_spared_when_the_source_creates_it_later(pair, way):
+    def collide():
+        if way == "followed":
+            pair.until_it_ends(pair.following(), lambda: pair.old("rpush live theirs"))
+        with pair.following() if way == "resumed" else nullcontext():
+            assert way == "resumed" or pair.from_server().ok
+        pair.old("rpush live theirs")
+        pair.from_server()
+
+    pair.app("rpush live ours")
+    pair.old(SHOP)
+    with pytest.raises(ConfigError, match=r"would replace 1 key that the cluster already has, such as key 'live'"):
+        collide()
+    assert decode(pair.ours.ask("lrange", "live", 0, -1)) == [b"ours"]
+
+
+def test_a_repeated_import_does_not_keep_what_the_source_has_deleted(pair):
+    pair.old(SHOP)
+    pair.from_server()
+    pair.old("del login")
+    with pytest.raises(ConfigError, match=r"no longer has 1 key of its last import, such as key 'login'.* --flush"):
+        pair.from_server()
+    assert pair.from_server(flush=True, verify=True).ok
+    assert pair.ours.ask("exists", "login") == b":0\r\n"
 
 
 def test_expiry_in_the_target_is_no_write(pair):
@@ -383,8 +441,9 @@ def test_a_cut_over_needs_a_source_without_writers(pair, scan, monkeypatch):
     assert pair.operations() == []
     with monkeypatch.context() as patch:
         then_write(importing._ServerImport, "_copy_indexes", "incr balance")
-        report = pair.from_server(scan=scan)
-    assert (report.ok, "still being written" in report.warnings[0]) == (True, True)
+        [problem] = pair.from_server(scan=scan).problems
+        assert "still being written" in problem["reason"]
+        assert pair.from_server(scan=scan, allow_inexact=True).ok
 
 
 @pytest.mark.parametrize("kind", ["import", "export"])

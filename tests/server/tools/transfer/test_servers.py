@@ -198,7 +198,7 @@ def test_an_interrupted_first_copy_does_not_flush_the_target_by_itself(transfer,
 
     run(transfer.theirs, [["set", "theirs", 1]])
     with monkeypatch.context() as patch:
-        patch.setattr("everwrite.server.tools.transfer.imports.importing._load_file", die)
+        patch.setattr("everwrite.server.tools.transfer.imports.importing._load_files", die)
         # While the target is empty, the same command starts over.
         for _ in range(2):
             with pytest.raises(Killed):
@@ -240,10 +240,9 @@ def test_a_second_importer_ends_the_first(transfer):
         ("HSETEX k fnx PXAT 7 fields 1 f v", "k", "HSET k f v / HPEXPIREAT k 7 FIELDS 1 f"),
         ("HSETEX k KEEPTTL FIELDS 1 f v", "k", ""),
         ("MSETEX 1 k v NX PX 7", "k", ""),
-        ("XDELEX k ACKED IDS 1 1-1", "k", ""),
+        ("XDELEX k ACKED IDS 1 1-1", "k", "XDELEX k ACKED IDS 1 1-1"),
         ("HGETDEL k FIELDS 2 f g", "k", "HDEL k f g"),
         ("BITOP diff k a b", "k", ""),
-        ("BF.ADD k 1", "k", ""),
         ("JSON.SET k $ 1", "k", "JSON.SET k $ 1"),
         ("JSON.SET k $ [0.1] fpha fp16", "k", ""),
     ],

@@ -334,7 +334,7 @@ def test_a_cut_over_from_a_lagging_source_fails_and_keeps_the_checkpoint(pair, m
     real = mirror.await_coverage
     run(pair.ours, [["set", "early", 1]])
     with monkeypatch.context() as patch:
-        patch.setattr(mirror, "await_coverage", lambda *arguments: replace(real(*arguments), **state))
+        patch.setattr(mirror, "await_coverage", lambda *args, **flags: replace(real(*args, **flags), **state))
         report = pair.export()
         assert (report.ok, "cut-over is unfinished" in report.problems[0]["reason"]) == (False, True)
     run(pair.ours, [["set", "late", 1]])

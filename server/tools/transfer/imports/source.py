@@ -1,0 +1,77 @@
+"""The servers that an import reads: one, or all primaries of a Redis Cluster."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from everwrite.errors import ConfigError, ConnectionLostError, ServerError
+from everwrite.server.control.operations.transfer_records import Activity
+from everwrite.server.tools.transfer.activity import activity_of
+from everwrite.server.tools.transfer.connection import Connection
+from everwrite.server.tools.transfer.redis_cluster import ClusterScanner, Primaries, Shard
+from everwrite.server.tools.transfer.report import Report
+from everwrite.server.tools.transfer.scanner import Scanner
+from everwrite.server.tools.transfer.scope import own_slots
+
+__all__ = ["RESHARDED", "Source"]
+
+RESHARDED = "the Redis Cluster is being resharded, so keys may be missing: afterwards start over with --flush"
+
+
+class Source:
+    """The server of `seed`, or its whole Redis Cluster. Raises ConfigError if that lacks slots or is moving some.
+
+    Attributes:
+        keys: Reads the keys of all `servers`.
+        identity: Is the same through any address and node.
+        layout: See `Primaries.layout`; 0 for a single server or shard.
+    """
+
+    def __init__(self, seed: Connection, report: Report) -> None:
+        self.keys = Scanner(seed, report)
+        self.identity, self.layout = seed.server_info.get("run_id", ""), 0
+        self._seed, self._primaries = seed, Primaries(seed, Shard)
+        # A second view, since a refresh closes the connections.
+        self._watched = Primaries(seed)
+        if seed.in_cluster_mode:
+            try:
+                self._primaries.refresh()
+            except ConnectionLostError as error:
+                raise ConfigError(f"{error}, so the import would lack keys; nothing was changed") from None
+            shards = self._primaries.all
+            self.keys = ClusterScanner(shards[0], self._primaries, report)
+            self.identity, self.layout = self._primaries.identity, self._primaries.layout * (len(shards) > 1)
+        self.servers = self.keys.servers()
+        if self._is_migrating():
+            self.close()
+            raise ConfigError("the Redis Cluster is being resharded: import it afterwards; nothing was changed")
+
+    def close(self) -> None:
+        """Close the connections to the primaries."""
+        self._primaries.close()
+
+    def activity(self) -> list[Activity]:
+        """That of each server; none unless all of them count their commands."""
+        found = [activity_of(each.connection) for each in self.servers]
+        return [*filter(None, found)] if all(found) else []
+
+    def check_primaries(self) -> None:
+        """Raise ServerError if slots have moved, or a primary has been replaced."""
+        if not self._seed.in_cluster_mode:
+            return
+        with suppress(ConnectionLostError):  # the shards' own connections report an outage
+            self._watched.refresh()
+            if self._watched.layout != self._primaries.layout:
+                raise ServerError(RESHARDED)
+            for old, new in zip(self._primaries.all, self._watched.all, strict=True):
+                if str(old.endpoint) != str(new.endpoint):
+                    raise ServerError(f"{old.endpoint} has failed over to {new.endpoint}: repeat the command to resume")
+
+    def check_settled(self) -> None:
+        """As `check_primaries`, and also if a slot is moving: its keys may have been on neither side of a copy."""
+        self.check_primaries()
+        if self._is_migrating():
+            raise ServerError(RESHARDED)
+
+    def _is_migrating(self) -> bool:
+        return any((slots := own_slots(each)) and slots != each.slots for each in self._primaries.all)
