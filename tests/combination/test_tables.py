@@ -20,6 +20,8 @@ from tests.combination.tables.operations import OPERATIONS
 OPERATED = {command for operation in OPERATIONS.values() for command in operation.commands}
 READ_ONLY = {"list", "show", "plan", "missed", "unreplicated"}
 OFFLINE = {"ring migrate", "ring recover"}
+# Only its steps have rows. tests/cluster/problems/test_outages.py runs it whole, without load.
+COMPOSED = {"region take-over"}
 
 
 def test_every_type_is_written_and_read():
@@ -38,7 +40,7 @@ def test_every_mutating_redis_command_is_in_a_table():
 @pytest.mark.parametrize("group", ["ring", "region", "home", "database"])
 def test_every_command_that_moves_data_is_an_operation(group):
     commands = {f"{group} {name}" for name in cli.get_command(None, group).commands.keys() - READ_ONLY}
-    assert commands - OFFLINE == {command for command in OPERATED if command.startswith(f"{group} ")}
+    assert commands - OFFLINE - COMPOSED == {command for command in OPERATED if command.startswith(f"{group} ")}
 
 
 @pytest.mark.parametrize(

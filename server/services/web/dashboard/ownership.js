@@ -12,7 +12,8 @@ let requestedAt = -Infinity;
 
 function names(row) {
   if (row.prefixes.length === 0) return [`${row.partial ? "regional prefixes in " : ""}database ${row.database}`];
-  const [shown, more] = [row.prefixes.slice(0, PREFIXES_SHOWN), row.prefixes.slice(PREFIXES_SHOWN)];
+  const sorted = row.prefixes.toSorted((one, other) => one.length - other.length);
+  const [shown, more] = [sorted.slice(0, PREFIXES_SHOWN), sorted.slice(PREFIXES_SHOWN)];
   const codes = (prefixes) => prefixes.flatMap((prefix) => [h("code", { class: "wrap" }, prefix), " "]);
   return [codes(shown), more.length > 0 && h("details", {}, h("summary", {}, `and ${count(more.length)} more`), codes(more))];
 }
