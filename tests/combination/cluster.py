@@ -65,6 +65,9 @@ class Cluster:
 
     def __init__(self, folder, python, network, buckets, options):
         self.folder, self.python, self.network = folder, python, network
+        # These tools refuse amid faults, and for regional keys or empty databases. The checks judge what they then do.
+        self.overrides = {tool: ["--allow-inexact"] for tool in ("import", "export", "restore")}
+        self.overrides["restore"].append("--allow-empty")
         self.nodes, self.witness = [], None
         self.fault_thread = None  # while a fault lasts; its waits have their own time limits
         self.being_replaced = []  # down, and still in the ring
@@ -320,7 +323,8 @@ class Cluster:
     def tool(self, *arguments, at=None):
         """Run `everwrite`, with `--node` if `at` is a node or a region. Returns its exit status and its output."""
         node = self.first_up(at) if isinstance(at, str) else at
-        words = [*map(str, arguments), *([f"--node={HOST}:{node.http_port}"] if node else [])]
+        words = [*map(str, arguments), *self.overrides.get(arguments[0], ())]
+        words += [f"--node={HOST}:{node.http_port}"] if node else []
         self.note(f"everwrite {' '.join(words)}  # {node.name if node else ''}")
         with subprocess.Popen(
             [self.python, *EVERWRITE[1:], *words], cwd=self.folder, env=environment(),

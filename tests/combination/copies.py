@@ -13,8 +13,6 @@ from tests.combination.tables.commands import TYPES
 from tests.combination.tables.data import REGIONAL_DATABASES
 
 REDIS_TYPES = ("string", "map", "set", "sequence", "sorted set", "stream", "json")
-# The checks judge what a restore has done, also amid faults and with empty databases.
-LENIENT = "--allow-inexact", "--allow-empty"
 
 
 def url(node):
@@ -70,9 +68,7 @@ def _check_restored(run, path, region, before, idle):
     regional += [f"buckets.{prefix}" for prefix in run.plan.regional_prefixes]
     if scopes := [f"{each}.scope=regional" for each in regional]:
         run.cluster.must("config", "set", *scopes, at=reference)
-    run.cluster.must(
-        "restore", path, "--no-config", f"--from-region={region}", "--existing=replace", *LENIENT, at=reference
-    )
+    run.cluster.must("restore", path, "--no-config", f"--from-region={region}", "--existing=replace", at=reference)
     for place in run.places(region):
         copy = read_database(reference, place.database)
         compare(run, "backup", place, before[place], copy, idle=idle)
@@ -90,7 +86,7 @@ def check_export(run, path, region, before, said):
     for place in {*run.places()} - {*run.places(region)}:
         check_named(run, "export", place, before[place], said)
     reference = _empty_reference(run)
-    run.cluster.must("import", path, f"--to={url(reference)}", "--overwrite", "--allow-inexact")
+    run.cluster.must("import", path, f"--to={url(reference)}", "--overwrite")
     for place in run.places(region):
         copy = read_database(reference, place.database)
         expected = {}

@@ -49,9 +49,7 @@ def erase_and_search(run, rng, fault):
             lambda: erased.marker.decode() not in str(cluster.get(cluster.first_up(), "/v1/cluster/slow-log")),
             "the slow logs lack the erased keys",
         )
-    cluster.must(
-        "restore", backup, prefix, f"--database={DATABASE}", "--allow-empty", "--allow-inexact", at=FIRST_REGION
-    )
+    cluster.must("restore", backup, prefix, f"--database={DATABASE}", at=FIRST_REGION)
     cluster.must("repair", "--thorough", at=FIRST_REGION)
     for path in sorted({*left, *files(erased)}):
         run.report("erased keys are in no file", FIRST_REGION, path)

@@ -17,7 +17,6 @@ cluster = "shop"
 destination = '/mnt/a "b" 100% $HOME\\'
 keep = 10
 regions = ["us"]
-encrypt = true
 [regions.eu]
 eu-0 = "10.0.0.1"
 [regions.us]
@@ -26,22 +25,30 @@ us-1 = "10.0.0.3"
 """
 
 
-def test_one_host_of_each_named_region_runs_the_backups(tmp_path):
+def test_one_host_of_each_named_region_runs_the_backups_and_the_others_stand_by(tmp_path):
+    def last_options():
+        units = sorted(shop.glob("nodes/*/everwrite-backup.service"))
+        assert all(each.with_name("backup.key").exists() for each in units)
+        return [command_of(each)[-1] for each in units]
+
     shop = init(tmp_path, ON_HOSTS)
-    [unit] = shop.glob("nodes/*/everwrite-backup.service")
-    assert [*shop.glob("nodes/*/backup.key")] == [shop / "nodes/us-0/backup.key"] == [unit.with_name("backup.key")]
+    assert last_options() == ["--standby=us", "--archive-log", "--standby=us"]
+    unit = shop / "nodes/us-0/everwrite-backup.service"
     assert "100%% $$HOME" in unit.read_text()
     assert command_of(unit)[2:] == [
         "backup", "--node=10.0.0.2:7380", "--password-file=/etc/everwrite/password", "--tls-ca=/etc/everwrite/ca.pem",
         "--key-file=/etc/everwrite/backup.key", '/mnt/a "b" 100% $HOME\\', "--every=24h", "--keep=10",
+        "--archive-log",
     ]  # fmt: skip
 
     key = (shop / "backup.key").rename(tmp_path / "moved")
     with pytest.raises(ConfigError, match=r"backup\.key: is missing"):
         init(tmp_path, ON_HOSTS)
     key.rename(shop / "backup.key")
-    init(tmp_path, ON_HOSTS.replace('["us"]', '["eu"]'))
-    assert {each.parent.name for each in shop.glob("nodes/*/*backup*")} == {"eu-0"}
+    init(tmp_path, ON_HOSTS.replace('["us"]', '["eu", "us"]\narchive_log = false'))
+    assert last_options() == ["--keep=10", "--keep=10", "--standby=us"]
+    init(tmp_path, 'cluster = "shop"\n' + ON_HOSTS[ON_HOSTS.index("[regions.eu]") :])
+    assert [*shop.glob("nodes/*/*backup*")] == []
 
 
 @pytest.mark.parametrize(
@@ -80,7 +87,7 @@ def test_a_region_s_keys_are_in_its_secret_and_not_in_its_values(tmp_path):
     assert (folder / "rollout.sh").stat().st_mode & 0o111
     [region] = json.loads((folder / "eu-west.yaml").read_text())["regions"].values()
     assert {*region["files"]} == {"ca.pem", "eu-west-0.toml"}
-    [secret] = json.loads((folder / "secrets/eu-west.yaml").read_text())["items"]
+    secret, _backup = json.loads((folder / "secrets/eu-west.yaml").read_text())["items"]
     assert {*secret["data"]} == {"eu-west-0.key", "eu-west-0.pem", "password", "tokens.key"}
     [region] = json.loads((folder / "us-east.yaml").read_text())["regions"].values()
     assert {*region["backup"]["files"]} == {"ca.pem"}
@@ -106,7 +113,10 @@ def test_the_chart_passes_lint_and_renders_every_region(tmp_path):
     assert base64.b64decode(files["us-east-2.toml"]) == (shop / "nodes/us-east-2/us-east-2.toml").read_bytes()
     assert "backup.key" not in files
     assert {*mounted(objects, ("Deployment", "everwrite-backup-us-east"))[1]} == {"ca.pem", "password", "backup.key"}
-    assert [name for kind, name in objects if kind == "Deployment"] == ["everwrite-backup-us-east"]
+    assert {name for kind, name in objects if kind == "Deployment"} == {
+        "everwrite-backup-us-east",
+        "everwrite-backup-eu-west",
+    }
 
     init(tmp_path, ON_KUBERNETES.replace("partitions = 16", "partitions = 16\nidle_timeout_seconds = 9"))
     changed = rendered(shop)["StatefulSet", "us-east"]["spec"]["template"]["metadata"]["annotations"]

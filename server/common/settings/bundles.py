@@ -28,7 +28,7 @@ from everwrite.server.common.settings.writer import to_toml
 from everwrite.server.common.util.addresses import split_address
 from everwrite.server.common.util.versioned_json import decode_versioned
 
-__all__ = ["BACKUP_KEY_FILE", "FOUNDERS_FILE", "Bundle", "read_file", "update_file", "write_bundles"]
+__all__ = ["BACKUP_KEY_FILE", "FOUNDERS_FILE", "Bundle", "backup_standby", "read_file", "update_file", "write_bundles"]
 
 FOUNDERS_FILE: Final = "founders.json"
 BACKUP_KEY_FILE: Final = "backup.key"
@@ -260,12 +260,24 @@ def _create_backup_key(directory: Path) -> None:
     update_file(directory / BACKUP_KEY_FILE, secrets.token_hex(32).encode() + b"\n")
 
 
+def backup_standby(cluster: Cluster, member: Member) -> str | None:
+    """The region whose backups a node's host takes over; empty if it runs its own region's, None if it has no part."""
+    regions = [each.region for each in cluster.backup_nodes]
+    # The nodes of one host share its unit.
+    beside = (each for each in cluster.members if (each.region, each.address) == (member.region, member.address))
+    if not regions or member != next(beside, None):
+        return None
+    if member in cluster.backup_nodes:
+        return ""
+    return member.region if member.region in regions else regions[0]
+
+
 def _backup_files(cluster: Cluster, member: Member, directory: Path) -> dict[str, bytes]:
-    """What a bundle has if its host runs the backups of its region."""
-    if not cluster.backup or cluster.kubernetes or member not in cluster.backup_nodes:
+    """What a bundle has if its host runs backups, or stands by for them."""
+    if not cluster.backup or cluster.kubernetes or (standby := backup_standby(cluster, member)) is None:
         return {}
-    arguments = cluster.backup.arguments(member.endpoint("http_port"), tls=cluster.client_tls)
-    unit = _BACKUP_UNIT.format(region=member.region, arguments=" ".join(map(_unit_word, arguments)))
+    arguments = cluster.backup.arguments(member.endpoint("http_port"), standby, tls=cluster.client_tls)
+    unit = _BACKUP_UNIT.format(region=standby or member.region, arguments=" ".join(map(_unit_word, arguments)))
     key = {BACKUP_KEY_FILE: read_file(directory / BACKUP_KEY_FILE)} if cluster.backup.encrypt else {}
     return {_BACKUP_UNIT_FILE: unit.encode(), **key}
 

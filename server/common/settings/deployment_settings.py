@@ -45,7 +45,8 @@ class Backup(msgspec.Struct, frozen=True):
     every: str = "24h"
     keep: str | int | None = None
     regions: tuple[str, ...] = ()
-    encrypt: bool = False
+    encrypt: bool = True
+    archive_log: bool = True
     options: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -62,13 +63,16 @@ class Backup(msgspec.Struct, frozen=True):
     def schedule(self) -> list[str]:
         """The arguments of `everwrite backup` that the table gives."""
         keep = [] if self.keep is None else [f"--keep={self.keep}"]
-        return [self.destination, f"--every={self.every}", *keep, *self.options]
+        return [self.destination, f"--every={self.every}", *keep, *["--archive-log"] * self.archive_log, *self.options]
 
-    def arguments(self, address: str, *, tls: bool) -> list[str]:
-        """The arguments of `everwrite` for the node at `address`, with a bundle in /etc/everwrite."""
+    def arguments(self, address: str, standby: str, *, tls: bool) -> list[str]:
+        """The arguments of `everwrite` for the node at `address`, with a bundle in /etc/everwrite.
+
+        `standby` is the region whose schedule the command only takes over; empty if it is a region's own.
+        """
         files = {"password-file": "password", "tls-ca": tls and "ca.pem", "key-file": self.encrypt and "backup.key"}
         given = (f"--{option}=/etc/everwrite/{name}" for option, name in files.items() if name)
-        return ["backup", f"--node={address}", *given, *self.schedule()]
+        return ["backup", f"--node={address}", *given, *self.schedule(), *[f"--standby={standby}"] * bool(standby)]
 
 
 class Kubernetes(msgspec.Struct, frozen=True):

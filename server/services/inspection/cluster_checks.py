@@ -250,7 +250,7 @@ def transfers(status: Any) -> Iterator[Finding]:
 
 
 def backups(status: Any) -> Iterator[Finding]:
-    """A backup that is missing, old or incomplete."""
+    """A backup that is missing, old or incomplete, and a schedule that does not work."""
     import msgspec  # too slow for --help
 
     from everwrite.server.common.settings.coverage import Gap, gaps_by_holders
@@ -262,6 +262,11 @@ def backups(status: Any) -> Iterator[Finding]:
         yield Finding("the cluster has no recorded backup", advisory=True)
     if age_max and age is not None and age > age_max:
         yield Finding(f"the last backup is {rough_duration(age)} old")
+    for each in status.get("operations", ()):
+        if each["id"].startswith("backup:") and (advice := each["waiting_for"].get("an operator")):
+            advice += "" if each["final"] else f", or run `everwrite operations --cancel {each['id']}`"
+            cause = f"the backup schedule of {each['subject']} is {each['phase']}"
+            yield Finding(cause, advice, advisory=each["phase"].startswith("stopped"))
     reported: Any = next((each["backup_gaps"] for each in vitals if each.get("backup_gaps")), [])
     for holders, names in gaps_by_holders(msgspec.convert(reported, list[Gap])).items():
         yield Finding(

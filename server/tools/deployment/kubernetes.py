@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from everwrite.errors import ConfigError
-from everwrite.server.common.settings.bundles import BACKUP_KEY_FILE, read_file, update_file
+from everwrite.server.common.settings.bundles import BACKUP_KEY_FILE, backup_standby, read_file, update_file
 from everwrite.server.common.settings.cluster_file import Cluster, Member
 from everwrite.server.common.settings.deployment_settings import NODES_SERVICE
 from everwrite.server.common.settings.version import software_version
@@ -75,9 +75,9 @@ def _region(cluster: Cluster, region: str, directory: Path) -> tuple[dict[str, A
     }
     if members[0].is_witness:
         return values | _WITNESS_VALUES, secrets
-    if cluster.backup and (node := next((each for each in cluster.backup_nodes if each.region == region), None)):
-        address = join_host_port(f"{node.name}.{NODES_SERVICE}", node.setting("http_port"))
-        arguments = cluster.backup.arguments(address, tls=cluster.client_tls)
+    if cluster.backup and (standby := backup_standby(cluster, members[0])) is not None:
+        address = join_host_port(f"{members[0].name}.{NODES_SERVICE}", members[0].setting("http_port"))
+        arguments = cluster.backup.arguments(address, standby, tls=cluster.client_tls)
         names, secret = ["password", *[BACKUP_KEY_FILE] * cluster.backup.encrypt], f"everwrite-backup-{region}-keys"
         secrets[secret] = _encoded(directory / name for name in names)
         values["backup"] = {

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.soak
 @pytest.fixture
 def cluster(tmp_path):
     with closing(Network()) as network, closing(Cluster(tmp_path, sys.executable, network, [], [])) as running:
+        running.overrides.clear()
         running.start([node for region in ("r0", "r1", "r2") for node in running.add(region, 1)])
         running.wait_ready()
         yield running

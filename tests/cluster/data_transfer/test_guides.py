@@ -128,3 +128,7 @@ def test_a_moment_within_the_outage_of_the_first_region_is_restored(tmp_path):
         for each in standby, own:
             each.end()
         eventually(lambda: phases() == [f"silent at {FIRST}/{FIRST}-0"], seconds=60)
+        assert (
+            "the backup schedule of us-east to backups is silent"
+            in everwrite("status", node(SECOND), cwd=tmp_path, check=False).stdout
+        )
