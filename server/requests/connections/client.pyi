@@ -6,6 +6,7 @@ class Client:
     name: str
     subscribed: bool
     tracking: bool
+    moving: bool
     lib_name: str
     lib_version: str
     address: str
@@ -51,6 +52,8 @@ class Client:
     def blocked(self) -> bool: ...
     @property
     def in_exec(self) -> bool: ...
+    @property
+    def in_transaction(self) -> bool: ...
     @property
     def queued(self) -> int: ...
     @property

@@ -320,6 +320,21 @@ cdef class Client:
         return self.connection != NULL and self.connection.transaction.results.size != 0
 
     @property
+    def moving(self):
+        """Whether it was told to move, so that it may no longer WATCH or SELECT."""
+        return self.connection != NULL and self.connection.session.moving
+
+    @moving.setter
+    def moving(self, bint moving):
+        if self.connection != NULL:
+            self.connection.session.moving = moving
+
+    @property
+    def in_transaction(self):
+        """Whether it is between WATCH or MULTI and the end of that transaction."""
+        return self.connection != NULL and (self.connection.transaction.open or self.connection.transaction.key_count > 0)
+
+    @property
     def queued(self):
         """The number of commands queued since MULTI; -1 outside a transaction."""
         if self.connection == NULL or not self.connection.transaction.open:

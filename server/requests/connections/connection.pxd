@@ -65,6 +65,7 @@ cdef enum RequestFlag:
     FLAG_PACED = 512
     FLAG_CONGESTED = 1024
     FLAG_FOLLOWS = 2048         # only for `Routes.route`: it goes to its keys' home, like the command before it
+    FLAG_WHOLE = 4096
 
 
 cdef enum PendingState:
@@ -175,6 +176,7 @@ cdef struct ClientSession:
     bint across                 # it has asked for a level of regions: its commands with keys go up to Python
     bint subscribed             # to a channel or pattern
     bint tracking               # CLIENT TRACKING is on
+    bint moving                 # it was told to move, and its library will drop a WATCH or SELECT without an error
     bint reads_replicas         # it has sent READONLY
     bint no_evict               # CLIENT NO-EVICT is on
     bint checks_health          # its PING asks whether this node should get clients

@@ -232,6 +232,9 @@ cdef class Transactions:
         if t.open:
             reply_error(call.reply, b"ERR WATCH inside MULTI is not allowed")
             return
+        if c.session.moving:
+            reply_error(call.reply, b"TRYAGAIN the connection is moving to another node, and would lose the WATCH")
+            return
         t.database = c.session.database
         t.commands.size = 0
         t.keys.size, t.key_count = t.watched_bytes, t.watched_count

@@ -109,6 +109,8 @@ class ConnectionCommands:
             return Error("ERR value is out of range, value must between -2147483648 and 2147483647")
         if not 0 <= database < DATABASES:
             return Error("ERR DB index is out of range")
+        if client.moving and database:
+            return Error("TRYAGAIN the connection is moving to another node, and would lose the SELECT")
         client.database = self._host.frontend.databases[database]
         return OK
 

@@ -83,20 +83,28 @@ class Maintenance:
         """Tell the clients of a node that stops to move, and wait until they have left. An idle one may never leave."""
         if not (successors := self._locator.successors()):
             return
-        moving = []
         self._last_id += 1
-        for client in filter(_is_movable, filter(self._has_opted_in, self._listeners())):
-            if client.endpoint_type == NO_ENDPOINT:
-                self._send(client, b"MOVING", RECONNECT_SECONDS, None)
-            elif (target := _choose(client, self._locator.myself(), successors)) is not None:
-                self._send(client, b"MOVING", MOVING_SECONDS, target.address.encode())
-            else:
-                continue  # node-redis crashes on a null address unless it has asked for one
-            moving.append(client)
-        if moving:
-            logger.info("told %s to move [event=clients_moving]", plural(len(moving), "connection"))
-        while moving := [client for client in moving if not client.closed]:  # noqa: ASYNC110
+        untold, moving = [*filter(self._has_opted_in, self._listeners())], list["Client"]()
+        while True:
+            # A move would drop a WATCH, so it waits for the end of the transaction.
+            ready = [client for client in untold if not client.in_transaction]
+            untold = [client for client in untold if client.in_transaction]
+            if told := [client for client in ready if _is_movable(client) and self._tell_to_move(client, successors)]:
+                logger.info("told %s to move [event=clients_moving]", plural(len(told), "connection"))
+            moving += told
+            if all(client.closed for client in (*untold, *moving)):
+                return
             await trio.sleep(POLL_SECONDS)
+
+    def _tell_to_move(self, client: Client, successors: Sequence[Member]) -> bool:
+        if client.endpoint_type == NO_ENDPOINT:
+            self._send(client, b"MOVING", RECONNECT_SECONDS, None)
+        elif (target := _choose(client, self._locator.myself(), successors)) is not None:
+            self._send(client, b"MOVING", MOVING_SECONDS, target.address.encode())
+        else:
+            return False  # node-redis crashes on a null address unless it has asked for one
+        client.moving = _forgets_state(client)
+        return True
 
     def _begin_handover(self, partitions: int) -> None:
         if partitions and not self._released:
@@ -139,12 +147,16 @@ def _reads_late(client: Client) -> bool:
 
 def _is_movable(client: Client) -> bool:
     """Whether a client is better off with a move than with the close of its connection."""
-    if client.clustered or client.local_address == "local" or client.queued >= 0 or client.tracking:
+    if client.clustered or client.local_address == "local" or client.tracking:
         return False
     if _reads_late(client) and client.idle_seconds > ACTIVE_SECONDS:
         return False
-    # node-redis forgets a SELECT when it moves, and would go on writing in another database.
-    return not client.database or not (client.lib_name or "node-redis").startswith("node-redis")
+    return not (client.database and _forgets_state(client))
+
+
+def _forgets_state(client: Client) -> bool:
+    """Whether a client may be node-redis, which goes on after a move without its SELECT and WATCH."""
+    return (client.lib_name or "node-redis").startswith("node-redis")
 
 
 def _choose(client: Client, own: Member, successors: Sequence[Member]) -> Member | None:

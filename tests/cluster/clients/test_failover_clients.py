@@ -186,6 +186,7 @@ def test_a_leader_announces_its_stop_and_names_its_successor(tmp_path, options):
         notices = "CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type"
         moved, reconnecting = connect(f"{notices} internal-ip"), connect(f"{notices} none")
         untold = connect(), connect(f"{notices} internal-ip", "SUBSCRIBE news")
+        watching = connect(f"{notices} internal-ip", "WATCH watched")
         checker = stack.enter_context(checking(old.redis_port))
         eventually(lambda: checker.ask("PING") == PONG)
         with checking(others[0].redis_port) as peer:
@@ -201,6 +202,14 @@ def test_a_leader_announces_its_stop_and_names_its_successor(tmp_path, options):
         begin, end, moving = (push.split(b"\r\n") for push in pushes)
         assert (begin[2], end[2], moving[2]) == (b"FAILING_OVER", b"FAILED_OVER", b"MOVING")
         assert [reconnecting.reply() for _ in range(3)][-1].endswith(b":3\r\n_\r\n")
+        for late in (("WATCH", "key"), ("SELECT", 1)):
+            assert moved.ask(*late).startswith(b"-TRYAGAIN the connection is moving")
+        assert [watching.reply().split(b"\r\n")[2] for _ in range(2)] == [b"FAILING_OVER", b"FAILED_OVER"]
+        watching.send(b"MULTI\r\nINCR watched\r\nEXEC\r\n")
+        replies = [watching.reply() for _ in range(4)]
+        assert [b"MOVING" in reply for reply in replies].index(True) >= 2, "not between WATCH and EXEC"
+        assert b"*1\r\n:1\r\n" in replies
+        watching.sock.close()
         moved.sock.close()
         reconnecting.sock.close()
         assert all(peer.ended() for peer in untold)

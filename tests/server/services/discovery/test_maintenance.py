@@ -16,8 +16,8 @@ LEADERLESS = LeadersChanged(leased=True)
 FOLLOWING = LeadersChanged(leased=True, leaders=(("other", 1),))
 PLAIN_CLIENT = {
     "endpoint_type": "internal-ip", "protocol": 3, "address": "10.0.1.1:50000", "local_address": "10.0.0.1:7379",
-    "subscribed": False, "blocked": False, "sentinel": False, "clustered": False, "tracking": False, "queued": -1,
-    "database": 0, "lib_name": "", "lib_version": "", "idle_seconds": 0.0, "closed": True,
+    "subscribed": False, "blocked": False, "sentinel": False, "clustered": False, "tracking": False, "moving": False,
+    "in_transaction": False, "database": 0, "lib_name": "", "lib_version": "", "idle_seconds": 0.0, "closed": True,
 }  # fmt: skip
 
 
@@ -62,7 +62,7 @@ class Scene:
         ({"endpoint_type": None}, None),
         ({"protocol": 2}, None),
         ({"local_address": "local"}, None),
-        ({"queued": 0}, None),
+        ({"in_transaction": True}, None),
         ({"database": 2, "lib_name": "node-redis(tag)"}, None),
         ({"database": 2}, None),
         *(({state: True}, None) for state in ("subscribed", "blocked", "sentinel", "clustered", "tracking")),
@@ -74,6 +74,17 @@ async def test_where_a_client_is_sent(scene, told):
     node = Scene(**scene)
     await node.maintenance.move_clients()
     assert [push.split(b"\r\n")[-2] for push in node.pushes] == ([told] if told else [])
+
+
+@pytest.mark.trio
+async def test_a_move_waits_for_the_transaction(autojump_clock, nursery):
+    node = Scene(in_transaction=True, closed=False)
+    nursery.start_soon(node.maintenance.move_clients)
+    await trio.sleep(1)
+    assert (node.kinds_after(), node.client.moving) == ([], False)
+    node.client.in_transaction = False
+    await trio.sleep(1)
+    assert (node.kinds_after(), node.client.moving) == (["MOVING"], True)
 
 
 @pytest.mark.trio
