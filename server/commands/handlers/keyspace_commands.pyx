@@ -39,6 +39,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
+from everwrite.crdt import database_keys
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.flush_history import record_flush
 from everwrite.server.commands.handlers.index_catalog import CATALOG_PREFIX, drop_flushed
@@ -685,18 +686,30 @@ cdef bint _drop_indexes(Store store, Call* call, const int* databases, int count
     return True
 
 
-cdef bint _refuses_home(Call* call, int database) noexcept with gil:
-    """Whether this node may not write a database, because of its home. True: the error was replied."""
-    key_map = (<object>call.host).frontend.key_map
+cdef bint _may_have_prefix(Store store, Call* call, int database, bytes prefix) noexcept:
+    """Whether a live key of a database begins with `prefix`, or that cannot be read."""
+    cdef Listing listing
+    cdef Slice key, wanted = slice_of(<const char*>prefix, len(prefix))
+    cdef int kind = 0, listed = _open(store, &listing, call.databases, database, wanted, NULL, 0, False)
+    if listed >= 0:
+        listed = _next(store, &listing, &key, &kind)
+    _close(store, &listing)
+    return listed != LISTED_END
+
+
+cdef bint _refuses_home(Store store, Call* call, int database) noexcept with gil:
+    """Whether this node may not delete the keys of a database, because of their homes. True: the error was replied."""
+    key_map, table = (<object>call.host).frontend.key_map, (<object>call.host).home_table
     stems = [stem for stem in [key_map.stored(database, prefix) for prefix in (b"", *key_map.prefixes)] if stem]
-    if not stems:
-        return False
-    if call.selectable != NULL and mixes_scopes(call.databases, database):
+    if stems and call.selectable != NULL and mixes_scopes(call.databases, database):
         # A listing covers either another region's regional keys or the global ones.
         reply_error(call.reply, b"CROSSSLOT the flush would run in another region, and the database has regional "
                     b"prefixes; nothing was done: send the command outside of transactions and scripts")
         return True
-    home = (<object>call.host).home_table.home_of_all(stems)
+    home = table.home_of_all(stems)
+    for prefix in map(database_keys.client_key, table.routes()):
+        if home is None and (its := table.home_of(key_map.stored(database, prefix))) is not None:
+            home = its if _may_have_prefix(store, call, database, prefix) else None
     if home is None:
         # The trace of another region's command knows whether this region may write that one's instances.
         for stem in stems if call.selectable != NULL else ():
@@ -704,7 +717,7 @@ cdef bint _refuses_home(Call* call, int database) noexcept with gil:
                 return True
         return False
     error = (
-        f"CROSSSLOT the flush would write a database whose home is {home}; nothing was done: send the command "
+        f"CROSSSLOT the flush would delete keys whose home is {home}; nothing was done: send the command "
         "outside of transactions and scripts"
     ).encode()
     reply_error(call.reply, error)
@@ -719,7 +732,7 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
     if not _has_all_keys(call):
         return
     for i in range(count if call.host != NULL else 0):
-        if keys_in(store.keyspace, databases[i]) and _refuses_home(call, databases[i]):
+        if keys_in(store.keyspace, databases[i]) and _refuses_home(store, call, databases[i]):
             return
     database = databases[0] if count == 1 else <int>ALL_DATABASES
     if keys_in(store.keyspace, database):

@@ -131,7 +131,7 @@ def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
         return bool((subscriber.get_message() or {}).get("data") == b"moved")
 
     eventually(is_delivered)
-    with pytest.raises(redis.ResponseError, match="flush would write a database whose home is b"):
+    with pytest.raises(redis.ResponseError, match="flush would delete keys whose home is b"):
         opened.enter_context(c.client(db=2)).eval("return redis.call('flushdb')", 0)
     assert "have a home and be regional" in configure(b, {"databases.2.home": None, "databases.2.scope": "regional"})
 
