@@ -79,13 +79,30 @@ def test_a_pipeline_does_not_bypass_a_leader_that_has_not_heard_of_the_drain(fir
     assert cluster.world.counts["pipelined writes"]
 
 
-def test_a_region_is_restored_without_its_lost_stand_in(cluster, caplog):
+def test_a_region_is_restored_without_its_lost_stand_in(cluster):
     cluster.serve(0.3)
+    cluster.wait(1)
     cluster.nodes[1].crash()
+    for to, stand_in in (("r2", "r1"), (None, None)):
+        cluster.drain(to)
+        cluster.wait(WAIT_SECONDS + 1)
+        assert cluster.stand_in == stand_in
+    before = len(cluster.appends)
+    cluster.serve(0.3)
+    cluster.wait(1)
+    # Scripts wait for the failover of their home.
+    answered = [(each.key, each.position) for each in cluster.appends if each.position]
+    assert before < len(answered) == len({*answered})
+
+
+def test_a_restore_waits_for_a_reply_that_the_lost_stand_in_may_still_send(cluster):
+    cluster.serve(0.3)
+    cluster.wait(1)
+    cluster.nodes[1].crash()
+    cluster.nodes[0].path.routing.forwarder.in_flight["r1"] += 1
     cluster.drain(None)
-    cluster.wait(WAIT_SECONDS + 1)
-    assert cluster.stand_in is None
-    assert "r0 may lack writes that r1 has executed" in caplog.text
+    cluster.wait(2 * WAIT_SECONDS)
+    assert cluster.stand_in == "r1"
 
 
 @pytest.mark.parametrize(

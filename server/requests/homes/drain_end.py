@@ -65,15 +65,19 @@ class DrainEnd:
                         await self._await_nodes(writer, replace(move, cut=cut), force)
                         return True
                     await trio.sleep(LOOK_SOON_SECONDS)
+                # A reply is released only when the drained region has its write. So once no request is in flight, no
+                # client has seen a write that only the lost stand-in has.
+                return move.region is None
             return False
 
         # The first pass keeps a backlog out of the pause.
         if await catch_up(pause=False) and await catch_up(pause=True):
             return ""
         problem = f"{writer} may lack writes that {stand_in} has executed for {move.drained}"
-        # A restore is the remedy for a lost stand-in.
-        if not force and stand_in in self._homes.reachable():
-            raise Unavailable(f"{problem}: try again when it has caught up, or add --force", required=1, alive=0)
+        if not force:
+            is_lost = move.region and stand_in not in self._homes.reachable()
+            remedy = f"restore {move.drained} first" if is_lost else "try again"
+            raise Unavailable(f"{problem}: {remedy}, or add --force", required=1, alive=0)
         warning = f"{problem}; they merge when they arrive"
         logger.warning("%s [event=late_writes_merged]", warning)
         return warning

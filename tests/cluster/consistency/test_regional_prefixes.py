@@ -113,7 +113,7 @@ def test_http_serves_the_keys_of_its_region(lab, clients):
 def test_a_feed_cursor_rewinds_in_another_region_if_it_covers_regional_keys(clients):
     east, west, _ = clients
     for prefix, rewinds in (("", True), ("jobs:", True), ("login:", False)):
-        options = "EW.CHANGES", "PREFIX", prefix, "FORMAT", "MSGPACK"
+        options = "EW.CHANGES", "PREFIX", prefix, "SNAPSHOT", "NEVER", "FORMAT", "MSGPACK"
         cursor = east.execute_command(*options)[0]
         replicate(clients)
         resumed = [each.execute_command(*options, "CURSOR", cursor)[1] for each in (east, west)]
@@ -304,7 +304,7 @@ def test_an_added_region_serves_nothing_until_it_has_reached_the_cluster(tmp_pat
 
 
 @pytest.mark.soak
-def test_a_restore_without_the_stand_in_warns(tmp_path):
+def test_a_restore_without_the_stand_in_repeats_no_write(tmp_path):
     with closing(Network()) as network, closing(Cluster(tmp_path, sys.executable, network, [], {})) as cluster:
         [stand_in], _ = cluster.add("r0", 1), cluster.add("r1", 1)
         cluster.start(cluster.nodes)
@@ -312,7 +312,7 @@ def test_a_restore_without_the_stand_in_warns(tmp_path):
         cluster.must("region", "drain", "r1", "--to=r0", at="r0")
         assert cluster.command("r1", 0, "INCR", "jobs:id") == 1
         cluster.kill([stand_in])
-        assert "warning: r1 may lack writes that r0 has executed" in cluster.must("region", "restore", "r1", at="r1")
+        assert "warning" not in cluster.must("region", "restore", "r1", at="r1")
         assert cluster.command("r1", 0, "INCR", "jobs:id") == 2
 
 
