@@ -443,8 +443,9 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         """The changes of keys that begin with `prefix`, including those applied from other stores, from now on.
 
         `cursor`: resume after an earlier feed's `cursor` instead, of this store or of one that it syncs with.
-        `snapshot`: with True or "initial", a feed without a cursor first lists all keys; with "when_needed", so does
-        one whose cursor has expired or is ahead of this store. `database`: the Redis database, in a node's store.
+        `snapshot`: unless it is "never", the feed lists all keys if the cursor is ahead of this store. With True or
+        "initial" it also does so without a cursor, and with "when_needed" also if the cursor has expired.
+        `database`: the Redis database, in a node's store.
 
         Raises CursorError for a damaged cursor, and CursorExpiredError if the log was cut behind it (`log_keep_bytes`).
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import zlib
 from collections.abc import Sequence
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, get_args
 
 import msgspec
 
@@ -35,7 +35,8 @@ PREVIEWED_MAX: Final = 32
 ALL_KEYS: Final = -1
 REMAINDERS_MAX: Final = 4096
 
-SnapshotMode = Literal["never", "initial", "when_needed"]
+# Each mode adds a cause of snapshots: lost changes that the consumer has seen; no cursor; an expired cursor.
+SnapshotMode = Literal["never", "after_loss", "initial", "when_needed"]
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 Vector = Annotated[dict[Unsigned, Unsigned], msgspec.Meta(max_length=ORIGINS_MAX)]
 Bitmap = Annotated[bytes, msgspec.Meta(max_length=512)]  # of at most 4,096 partitions
@@ -126,14 +127,14 @@ def cursor_text(cursor: object) -> str:
 
 
 def snapshot_mode(value: object) -> SnapshotMode:
-    """The mode for a caller's `snapshot` argument, where True means "initial". Raises ValueError."""
-    if value in (False, "never"):
-        return "never"
-    if value in (True, "initial"):
-        return "initial"
-    if value == "when_needed":
-        return "when_needed"
-    raise ValueError(f"snapshot is {value!r}; it must be never, initial or when_needed")
+    """The mode for a `snapshot` argument, where True is "initial" and False "after_loss". Raises ValueError."""
+    modes: tuple[SnapshotMode, ...] = get_args(SnapshotMode)
+    for mode in modes:
+        if value == mode:
+            return mode
+    if value in (False, True):
+        return "initial" if value else "after_loss"
+    raise ValueError(f"snapshot is {value!r}; it must be never, after_loss, initial or when_needed")
 
 
 def join_shards(shards: Sequence[Shard], partitions: bytes) -> Shard:

@@ -9,7 +9,7 @@ from everwrite.crdt.database_keys import DATABASES, database_number, database_pr
 from everwrite.errors import CursorExpiredError
 from everwrite.feed.consumer import ChangeFeed, Fetched
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode, decode_cursor, encode_cursor, join_shards
-from everwrite.feed.progress import lost_origins, rewound, starting_shard, with_markers
+from everwrite.feed.progress import lost_origins, rewound, starting_shard, starts_with_snapshot, with_markers
 from everwrite.feed.reader import FeedReader
 from everwrite.replica.store import Store
 
@@ -37,7 +37,7 @@ class _Source:
 
     def fetch(self, cursor: str, seconds: float) -> Fetched:
         if not cursor:
-            return self._start()
+            return self._start(snapshot=starts_with_snapshot(self._snapshot))
         shards = decode_cursor(cursor)
         try:
             return self._read(join_shards(shards, b"") if shards[0].partitions else shards[0], seconds)
@@ -46,8 +46,8 @@ class _Source:
                 raise
             return self._start()
 
-    def _start(self) -> Fetched:
-        before = starting_shard(snapshot=self._snapshot != "never")
+    def _start(self, *, snapshot: bool = True) -> Fetched:
+        before = starting_shard(snapshot=snapshot)
         shard = self._reader.begin(before)
         events = with_markers([before], [shard], [], rewind=False)
         return Fetched(events, encode_cursor([shard]), not self._reader.has_more(shard))
@@ -57,7 +57,7 @@ class _Source:
         if not reader.is_located(shard):
             applied = self._store.applied_dict()
             rewind = bool(lost_origins(shard, applied))
-            if rewind and self._snapshot == "when_needed":
+            if rewind and self._snapshot != "never":
                 return self._start()
             shard = reader.locate(rewound(shard, applied))
         deadline = time.monotonic() + seconds

@@ -7,15 +7,20 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
-from everwrite.feed.cursor import Shard
+from everwrite.feed.cursor import Shard, SnapshotMode
 from everwrite.feed.events import Change
 
-__all__ = ["in_snapshot", "lost_origins", "rewound", "starting_shard", "with_markers"]
+__all__ = ["in_snapshot", "lost_origins", "rewound", "starting_shard", "starts_with_snapshot", "with_markers"]
 
 
 def starting_shard(*, snapshot: bool) -> Shard:
     """The shard of a consumer without a cursor."""
     return Shard(scan=b"" if snapshot else None)
+
+
+def starts_with_snapshot(mode: SnapshotMode) -> bool:
+    """Whether a consumer without a cursor gets a snapshot."""
+    return mode in ("initial", "when_needed")
 
 
 def in_snapshot(shards: Sequence[Shard]) -> bool:

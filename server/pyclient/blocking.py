@@ -215,10 +215,10 @@ class Client(_Calls, BaseClient[Blocking]):
         """The acknowledged changes, of all regions, to keys that begin with `prefix`, from now on.
 
         `cursor`: resume after an earlier feed's `cursor` instead, which may come from any node of any region.
-        `snapshot`: with True or "initial", a feed without a cursor first lists all keys; with "when_needed", so does
-        one whose cursor has expired, or has seen changes that were lost with a region. `retry_for`: for how many
-        seconds the feed goes on trying when no node can serve it (None: for ever). `full_state`: send the whole key
-        instead of each "update" and "ttl" event.
+        `snapshot`: unless it is "never", the feed lists all keys if delivered changes were lost with a region. With
+        True or "initial" it also does so without a cursor, and with "when_needed" also if the cursor has expired.
+        `retry_for`: for how many seconds the feed goes on trying when no node can serve it (None: for ever).
+        `full_state`: send the whole key instead of each "update" and "ttl" event.
 
         Raises CursorError for a damaged cursor, and CursorExpiredError if the log was cut behind it.
         """

@@ -37,7 +37,9 @@ class FeedRequests:
         bytes_only(prefix)
         self.start = cursor_text(cursor)
         self._client = client
-        self._words: list[str | bytes] = ["EW.CHANGES", "PREFIX", prefix, "SNAPSHOT", snapshot_mode(snapshot)]
+        self._words: list[str | bytes] = ["EW.CHANGES", "PREFIX", prefix]
+        if (mode := snapshot_mode(snapshot)) != "after_loss":  # the default, which release 0.6 cannot name
+            self._words += ["SNAPSHOT", mode]
         self._words += ["FORMAT", "MSGPACK", *(["STATE", "FULL"] if full_state else [])]
         self._retry_seconds = math.inf if retry_for is None else to_seconds(retry_for, "retry_for")
 

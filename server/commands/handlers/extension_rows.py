@@ -102,8 +102,8 @@ ROWS: tuple[Row, ...] = (
         syntax="[PREFIX prefix] [COUNT count]"),
     Row("ew.changes", -1, "readonly", "", "0.2.0",
         "Read a page of the change feed: EW.CHANGES [CURSOR cursor] [PREFIX prefix] [SNAPSHOT mode] [BLOCK ms]",
-        syntax="[CURSOR position] [PREFIX prefix] [SNAPSHOT (NEVER|INITIAL|WHEN_NEEDED)] [BLOCK milliseconds] "
-        "[FORMAT (JSON|MSGPACK)] [STATE (DELTA|FULL)]"),
+        syntax="[CURSOR position] [PREFIX prefix] [SNAPSHOT (NEVER|AFTER_LOSS|INITIAL|WHEN_NEEDED)] "
+        "[BLOCK milliseconds] [FORMAT (JSON|MSGPACK)] [STATE (DELTA|FULL)]"),
     Row("ew.coverage", 1, "readonly noscript", "", "0.5.0",
         "Wait for the writes of all regions, and describe which keys this region's listings cover"),
     Row("ew.disks", 1, "readonly noscript", "@dangerous", "0.5.0",

@@ -27,7 +27,7 @@ BLOCK_MS_MAX: Final = 10_000
 _DEFAULTS: Final = {
     "cursor": b"",
     "prefix": b"",
-    "snapshot": b"never",
+    "snapshot": b"after_loss",
     "block": b"0",
     "format": b"json",
     "state": b"delta",
@@ -55,7 +55,7 @@ def feed_commands(subscriptions: Subscriptions, access: Access) -> Handlers:
         try:
             snapshot = snapshot_mode(word(options["snapshot"]))
         except ValueError:
-            raise CommandError("ERR SNAPSHOT takes NEVER, INITIAL or WHEN_NEEDED") from None
+            raise CommandError("ERR SNAPSHOT takes NEVER, AFTER_LOSS, INITIAL or WHEN_NEEDED") from None
         ranges = word(options["state"]) == "mirror-ranges"
         if (state := "mirror" if ranges else word(options["state"])) not in ("delta", "full", "mirror"):
             raise CommandError("ERR STATE takes DELTA or FULL, or MIRROR for an export")

@@ -18,7 +18,7 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CursorExpiredError, EverwriteError, Unavailable
 from everwrite.feed.cursor import Remainder, Selection, Shard, SnapshotMode
 from everwrite.feed.events import Change
-from everwrite.feed.progress import in_snapshot, starting_shard, with_markers
+from everwrite.feed.progress import in_snapshot, starting_shard, starts_with_snapshot, with_markers
 from everwrite.server.common.placement.residency import Rules, excluded
 from everwrite.server.replication.protocol.wire.request_kinds import FEED
 from everwrite.server.requests.rpc.rpc import Call, Outcome, Request
@@ -108,8 +108,8 @@ class RegionFeed:
             for shard in shards
         ):
             # The cursor has passed over these keys' changes, and may have delivered writes that they lack.
-            if snapshot != "when_needed":
-                scan = b"" if snapshot == "initial" or in_snapshot(shards) else None
+            if snapshot == "never":
+                scan = b"" if in_snapshot(shards) else None
                 after = [
                     replace(shard, scan=scan, remainders=(), database=database, excluded=lacked) for shard in shards
                 ]
@@ -121,9 +121,10 @@ class RegionFeed:
                 if snapshot != "when_needed":
                     raise
             else:
-                if not (rewind and snapshot == "when_needed"):
+                if not rewind or snapshot == "never":
                     return page
-        return (await self._advance([starting_shard(snapshot=snapshot != "never")], selection, 0.0, host))[0]
+        start = starting_shard(snapshot=bool(shards) or starts_with_snapshot(snapshot))
+        return (await self._advance([start], selection, 0.0, host))[0]
 
     def database_ids(self) -> list[int]:
         """The id of each database number."""

@@ -13,7 +13,7 @@ from everwrite.errors import AuthenticationError, CursorError
 from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import REMAINDERS_MAX, Selection, Shard, SnapshotMode, decode_cursor, encode_cursor
 from everwrite.feed.events import CONTROL, Change
-from everwrite.feed.progress import in_snapshot
+from everwrite.feed.progress import in_snapshot, starts_with_snapshot
 from everwrite.server.commands.auth.policy import denial_text
 
 if TYPE_CHECKING:
@@ -63,11 +63,12 @@ class Subscriptions:
         shards = self._feed.restating(shards, restated) if restated else shards
         deadline = trio.current_time() + (wait_seconds if cursor else 0.0)
         self._authorize(subscription, shards)
+        selection, snapshot = subscription.selection, subscription.snapshot
+        if self._directory.policy.check(subscription.user, _SNAPSHOT_COMMAND, selection.database) is not None:
+            snapshot = "never"  # the default mode must not end the feed of a user who may not list keys
         while True:
             wait = max(0.0, min(WAIT_SECONDS_MAX, deadline - trio.current_time()))
-            page = await self._feed.next_page(
-                shards, subscription.selection, subscription.snapshot, wait, subscription.host
-            )
+            page = await self._feed.next_page(shards, selection, snapshot, wait, subscription.host)
             self._authorize(subscription, page.shards)
             events, shards = self._readable(subscription, page.events, page.shards)
             if events or trio.current_time() >= deadline:
@@ -84,7 +85,7 @@ class Subscriptions:
         user = subscription.user
         if not self._directory.is_valid(user, subscription.credential):
             raise AuthenticationError("the login is no longer valid")
-        lists_keys = subscription.snapshot != "never" or subscription.selection.mirror or in_snapshot(shards)
+        lists_keys = starts_with_snapshot(subscription.snapshot) or subscription.selection.mirror or in_snapshot(shards)
         for command in (COMMAND, _SNAPSHOT_COMMAND) if lists_keys else (COMMAND,):
             if (denial := self._directory.policy.check(user, command, subscription.selection.database)) is not None:
                 raise AuthenticationError(denial_text(user, *denial).removeprefix("NOPERM "))

@@ -152,9 +152,10 @@ class Sink:
     def _commit(self, producer: Any, pages: _Prefetcher, page: Fetched, saved: Checkpoint) -> Fetched:
         """Publish `page`, and more of a backlog, in one transaction. Returns the last page."""
         producer.begin_transaction()
-        deadline, count = time.monotonic() + TRANSACTION_SECONDS, 0
+        deadline, count, resumed = time.monotonic() + TRANSACTION_SECONDS, 0, bool(saved.cursor)
         while True:
-            count += self._produce(producer, page.events, resumed=bool(saved.cursor))
+            count += self._produce(producer, page.events, resumed=resumed)
+            resumed = True
             if page.caught_up or time.monotonic() >= deadline or (following := pages.take()) is None:
                 break
             page = following
@@ -227,6 +228,11 @@ class Sink:
         else:
             logger.info("%s [event=%s]", change.op.replace("_", " "), change.op)
         if change.op == "snapshot_begin" and resumed:
+            if self._options.full_state:
+                raise EverwriteError(
+                    "the region that is read now lacks published changes, and a table's topic cannot be truncated: "
+                    "start again when their region is back, use a new topic, or keep them with --snapshot never"
+                )
             # Only within a partition is it ordered with the keys that it removes.
             for partition in producer.list_topics(topic, TIMEOUT_SECONDS).topics[topic].partitions:
                 self._produce_patiently(producer, self._records.value(change, now_ms), b"\0truncate", partition)

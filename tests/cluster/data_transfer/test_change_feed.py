@@ -100,10 +100,13 @@ class Consumer:
         return sum(each.op == op for each in self.changes)
 
 
-@pytest.mark.parametrize(("nodes", "snapshot"), [(1, "when_needed"), (1, "initial"), (3, "when_needed")])
+@pytest.mark.parametrize(("nodes", "snapshot"), [(1, False), (1, "initial"), (1, "never"), (3, "when_needed")])
 def test_a_mirror_outlives_its_region(tmp_path, nodes, snapshot):
     with ExitStack() as stack:
         lab = stack.enter_context(running_lab(tmp_path, nodes=nodes))
+        # The writers' pops and removals must not wait for a home in the partition.
+        first = f"--node={HOST}:{lab.port(FIRST, 'http')}"
+        run_command("config", "set", "replication.ordering=local", first, cwd=tmp_path)
         addresses = {name: [f"{HOST}:{lab.port(name, node=node)}" for node in range(nodes)] for name in (FIRST, SECOND)}
         client = stack.enter_context(everwrite.Client(regions=addresses, home=FIRST, learn_nodes=False))
         mirror = stack.enter_context(closing(Mirror(tmp_path / "mirror.db")))
@@ -118,15 +121,12 @@ def test_a_mirror_outlives_its_region(tmp_path, nodes, snapshot):
             consumer.take(100)
             lab.control("kill", FIRST)
             consumer.take(300)
-        if snapshot == "when_needed":
+        if snapshot != "never":
             consumer.converge(lab.client(SECOND))
             assert b"lost" not in mirror.content()
-            assert consumer.count("snapshot_begin") >= 2
+            assert consumer.count("snapshot_begin") >= 1 + bool(snapshot)
         else:
-            assert (consumer.count("snapshot_begin"), consumer.count("rewind")) == (1, 1)
-            lab.heal()
-            lab.control("start", FIRST)
-            consumer.converge(*lab.clients())
+            assert (consumer.count("snapshot_begin"), consumer.count("rewind")) == (0, 1)
             assert b"lost" in mirror.content()
 
 
@@ -155,7 +155,7 @@ def test_a_cursor_moves_between_sharded_regions_and_outlives_a_node(tmp_path):
             for node in (one.nodes[0], other.nodes[0], one.nodes[2], other.nodes[1], one.nodes[1]):
                 consumer = consumer_at(node)
                 consumer.take(300)
-                assert not consumer.count("rewind")
+                assert consumer.count("snapshot_begin") == (node is one.nodes[0])
             one.nodes[0].end()
             consumer.take(500)
             one.nodes[0].start()

@@ -127,7 +127,9 @@ def test_a_feed_cursor_that_has_visited_an_excluded_region_skips_nothing_silentl
 
     def read(client, cursor, *options):
         start = ("CURSOR", cursor) if cursor else ()
-        cursor, events, _ = client.execute_command("EW.CHANGES", *start, *options, "FORMAT", "MSGPACK")
+        cursor, events, _ = client.execute_command(
+            "EW.CHANGES", "SNAPSHOT", "NEVER", *start, *options, "FORMAT", "MSGPACK"
+        )
         return cursor, [(event.op, event.key) for event in unpack(events) if event.op in ("set", "rewind")]
 
     start, unaffected = read(first, None)[0], read(first, None, "PREFIX", "us:")[0]

@@ -278,9 +278,9 @@ def test_changes_that_a_store_lacks_are_announced_and_delivered_again():
         feed = lost.watch()
         lost[b"k"], survivor[b"k"] = b"winner", b"loser"
         drain(feed)
-        renewed = survivor.watch(cursor=feed.cursor, snapshot="when_needed")
+        renewed = survivor.watch(cursor=feed.cursor)
         assert [each.op for each in drain(renewed)] == ["snapshot_begin", "set", "snapshot_end"]
-        feed = survivor.watch(cursor=feed.cursor)
+        feed = survivor.watch(cursor=feed.cursor, snapshot="never")
         assert [(each.op, each.value) for each in drain(feed)] == [("rewind", None), ("set", b"loser")]
         send_changes(lost, survivor)
         assert [each.value for each in drain(feed)] == [b"winner"]
@@ -295,7 +295,7 @@ def test_bad_arguments(db):
         db.watch(cursor="B" + cursor[1:])
     with pytest.raises(TypeError, match="bytes"):
         db.watch("text")
-    with pytest.raises(ValueError, match="never, initial or when_needed"):
+    with pytest.raises(ValueError, match="never, after_loss, initial or when_needed"):
         db.watch(snapshot="always")
     with pytest.raises(ValueError, match="0 to 15"):
         db.watch(database=16)

@@ -52,7 +52,8 @@ _QUERY: Final = (
     Parameter("cursor", "Resume after this cursor. Default: start now."),
     Parameter(
         "snapshot",
-        "List all keys first: `initial` without a cursor, `when_needed` also if the cursor cannot be resumed exactly.",
+        "When to list all keys: `after_loss` (default) if delivered changes were lost, `initial` also without a "
+        "cursor, `when_needed` also if the cursor has expired.",
         {"type": "string", "enum": list(get_args(SnapshotMode))},
         _snapshot,
     ),
@@ -76,7 +77,7 @@ def feed_routes(
         """Stream the change feed, as server-sent events or NDJSON."""
         scope, query = request.scope, parse_query(request.scope["query_string"], _QUERY)
         selection = Selection(query.get("prefix", b""), databases()[int(query.get("database", 0))])
-        snapshot, host = query.get("snapshot", "never"), request.client.host if request.client else "unknown"
+        snapshot, host = query.get("snapshot", "after_loss"), request.client.host if request.client else "unknown"
         subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, snapshot, host)
         form = query.get("format", "sse" if _MEDIA_TYPES["sse"] in request.headers.get("accept", "") else "ndjson")
         cursor = request.headers.get(_LAST_EVENT_ID.name) or query.get("cursor", "")

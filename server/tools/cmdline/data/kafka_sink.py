@@ -35,8 +35,9 @@ __all__ = ["kafka_sink"]
 )  # fmt: skip
 @click.option("--prefix", default="", help="Publish only keys that begin with this.")
 @click.option(
-    "--snapshot", type=click.Choice(["initial", "when_needed", "never"]), default="initial", show_default=True,
-    help="Publish all existing keys: at the first start, also when the checkpoint cannot be resumed exactly, or never.",
+    "--snapshot", type=click.Choice(["never", "after_loss", "initial", "when_needed"]), default="initial",
+    show_default=True, help="When to publish all keys. after_loss: if published changes were lost with a region. "
+    "initial: also at the first start. when_needed: also if the checkpoint has expired.",
 )  # fmt: skip
 @click.option(
     "--format", "form", type=click.Choice(["delta", "table"]), default="delta", show_default=True,

@@ -70,7 +70,8 @@ def consumer():
     ("snapshot", "markers", "ttls"),
     [
         ("when_needed", ["snapshot_begin", "snapshot_end"], {b"key": 300, b"early": 50}),
-        ("initial", ["rewind", "snapshot_end"], {b"key": 300, b"early": 50, b"late": 60}),
+        ("initial", ["snapshot_begin", "snapshot_end"], {b"key": 300, b"early": 50}),
+        ("after_loss", ["snapshot_begin", "snapshot_end"], {b"key": 300, b"early": 50}),
         ("never", ["rewind"], {b"key": 100, b"late": 60}),
     ],
 )

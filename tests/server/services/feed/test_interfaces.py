@@ -194,5 +194,7 @@ def test_a_consumer_is_told_of_changes_that_a_restored_node_has_lost(tmp_path, m
         client.put(b"lost", b"")
         assert next(feed).key == b"lost"
     with client_of("restored") as client:
-        assert [each.op for each in client.watch(cursor=feed.cursor).poll(0)] == ["rewind"]
+        assert [each.op for each in client.watch(cursor=feed.cursor, snapshot="never").poll(0)] == ["rewind"]
+        renewed = client.watch(cursor=feed.cursor)
+        assert [next(renewed).op for _ in range(3)] == ["snapshot_begin", "set", "snapshot_end"]
         assert next(client.watch(cursor=feed.cursor, snapshot="when_needed")).op == "snapshot_begin"

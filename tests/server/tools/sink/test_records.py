@@ -1,6 +1,7 @@
 """Debezium's envelope, and the settings of the Kafka client."""
 
 import json
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -9,7 +10,7 @@ from everwrite.errors import ConfigError, EverwriteError
 from everwrite.feed.events import Change
 from everwrite.server.replication.replicator.network.kafka_client import kafka_settings
 from everwrite.server.tools.sink.envelope import Envelopes
-from everwrite.server.tools.sink.publisher import Options
+from everwrite.server.tools.sink.publisher import Options, Sink
 from everwrite.server.tools.sink.records import TableRecords
 from tests.server.commands.auth.conftest import running
 
@@ -18,6 +19,19 @@ STAMP = {"region": "eu", "origin": 0xABC0001, "timestamp": 1_800_000_000_000 << 
 
 def envelope(change):
     return json.loads(Envelopes('shop "1"', "1.2.3", 4).encode(change, 99))
+
+
+@pytest.mark.parametrize("form", ["delta", "table"])
+def test_a_second_snapshot_truncates_the_topic_or_stops_the_sink(form):
+    producer, sink = MagicMock(), Sink(None, MagicMock(events="shop"), Options(format=form))
+    producer.list_topics().topics["shop"].partitions = [0, 1]
+    sink._announce(producer, Change("snapshot_begin"), 99, resumed=False)
+    if form == "table":
+        with pytest.raises(EverwriteError, match="lacks published changes"):
+            sink._announce(producer, Change("snapshot_begin"), 99, resumed=True)
+    else:
+        sink._announce(producer, Change("snapshot_begin"), 99, resumed=True)
+    assert [json.loads(call.args[1])["op"] for call in producer.produce.mock_calls] == ["t", "t"] * (form == "delta")
 
 
 def test_a_write():
