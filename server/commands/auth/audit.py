@@ -111,6 +111,10 @@ class Audit:
             for (reason, context, subject, user), entry in list(reversed(self._entries.items()))[: max(count, 0)]
         ]
 
+    def forget_keys(self) -> None:
+        """Forget the denials that name keys. A name may be cut, so an erasure cannot choose among them."""
+        self._entries = {named: each for named, each in self._entries.items() if named[0] != "key"}
+
     def reset(self) -> None:
         """Forget the recent denials."""
         self._entries.clear()

@@ -28,6 +28,7 @@ def assemble_admin(core: Core, redis: RedisServer, routing: Routing, regions: Re
         return [b""] if client.database in regional_in(settings) else [*regional_prefixes(settings)]
 
     redis.control.add({**AclCommands(redis.access, run_at_leader).handlers(), "ew.regional": regional})
+    regions.erasures.agent.watchers.append(lambda _matches: redis.access.audit.forget_keys())
     FirstUsers(redis.access.directory, core.replicator, failover.loading)
     info = RegionInfo(redis, routing.ring, failover.health.places, lambda: routing.coordination.buckets)
     redis.control.info_fields["replication"].append(info.replication)

@@ -195,7 +195,13 @@ def test_an_erasure_reaches_the_slow_log_and_the_big_keys(operator, monkeypatch)
     operator.server.http("POST", "/v1/cluster/big-keys")
     eventually(lambda: b"patient:1" in big_keys())
     assert "diagnosis" in str(operator.redis.slowlog_get(128))
+    operator.redis.execute_command("ACL SETUSER", "clerk", "on", "nopass", "+get")
+    with operator.server.connect() as clerk:
+        assert clerk.ask("AUTH", "clerk", "any") == b"+OK\r\n"
+        assert clerk.ask("GET", "patient:1").startswith(b"-NOPERM")
+    assert "patient:1" in str(operator.redis.acl_log())
     operator.must("erase --prefix patient:")
+    assert "patient" not in str(operator.redis.acl_log())
     assert {b"SET (erased)", b"EVAL (erased)"} <= {each["command"] for each in operator.redis.slowlog_get(128)}
     assert "diagnosis" not in str(operator.redis.slowlog_get(128))
     assert (b"patient" in big_keys(), b"other" in big_keys()) == (False, True)
