@@ -146,7 +146,9 @@ class Node:
         self.failover = failover = Failover(self, core, redis, messaging, routing, multi_node, regions)
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         conflicts.follow_policies()
-        self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node)
+        self.intake = intake = assemble_intake(
+            core, redis, messaging, routing, multi_node, failover.health.recovering_from
+        )
         assemble_admin(core, redis, routing, regions, failover)  # before discovery, which overrides the role in INFO
         self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
         self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)

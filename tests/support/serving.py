@@ -35,6 +35,7 @@ from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
 from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
 from everwrite.server.requests.homes.generations import Generations
+from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.quorum.coordinator import Coordination
@@ -50,6 +51,7 @@ from everwrite.server.requests.scatter.sweeps import Sweeps
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.requests.sessions.fetches import Fetches
 from everwrite.server.requests.sessions.watermarks import Watermarks
+from everwrite.server.requests.sessions.whole_reads import WholeReads
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.acl_commands import AclCommands
 from everwrite.server.services.admin.control import Control
@@ -222,7 +224,7 @@ class Serving:
 
     @property
     def home_table(self):
-        return self.intake._stages.homes.table
+        return HomeTable(self.store, "local", {}) if self.deferred is None else self.deferred._stages.homes.table
 
     @property
     def coordination(self) -> Coordination:
@@ -305,7 +307,8 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     sessions = Sessions(store, arrivals, fetches)
     marks = Watermarks(store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody)
     calls = HomeCalls(homes, forwarder, PreviousRelease(store, parts.shown, remote, dict))
-    stages = Stages(store, frontend, coordination, remote, serial, homes, guard, sessions, marks, calls)
+    whole_reads = WholeReads(store, frontend, fetches, bool)
+    stages = Stages(store, frontend, coordination, remote, serial, homes, guard, sessions, marks, calls, whole_reads)
     return Intake(stages, TIMEOUT_SECONDS), serial
 
 

@@ -6,7 +6,7 @@ meanwhile. It is also so after a pull, or a waiver of the `StateGate`, until the
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -54,6 +54,12 @@ class PartialCopies:
         self._gap_seconds = 2 * settings.anti_entropy_interval
         self._resyncs: dict[Receiver, _Resync] = {}
         self._gaps: dict[int, _Gap] = {}  # by origin
+        self.watchers: list[Callable[[], None]] = []  # see `announce`
+
+    def announce(self) -> None:
+        """Tell the `watchers` that states are being joined ahead of their log."""
+        for watcher in self.watchers:
+            watcher()
 
     def note_message(self, now: float, link: Receiver, message: Message) -> None:
         """Look at a message before its link takes it."""
@@ -62,8 +68,10 @@ class PartialCopies:
         elif type(message) is Resync:
             identity = link.session.identity
             # A sender that still has the log sends no transaction as states.
-            if message.reason != OVERWRITTEN and identity and identity.region != self._membership.identity.region:
-                self._resyncs[link] = _Resync()
+            if message.reason != OVERWRITTEN and identity:
+                self.announce()
+                if identity.region != self._membership.identity.region:
+                    self._resyncs[link] = _Resync()
         elif (resync := self._resyncs.get(link)) is not None:
             if type(message) is ResyncEnd:
                 resync.ended_at = now
@@ -79,6 +87,7 @@ class PartialCopies:
             if (gap := self._gaps.get(origin)) is None or gap.timestamp <= position:
                 gap = self._gaps[origin] = _Gap(timestamp, now + GRACE_SECONDS, now)
             gap.timestamp, gap.expires_at = max(gap.timestamp, timestamp), now + self._gap_seconds
+            self.announce()
 
     def link_lost(self, now: float, link: Receiver) -> None:
         """An unfinished resync counts until this node has the sender's updates, by whichever link."""

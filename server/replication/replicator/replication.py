@@ -207,7 +207,10 @@ class Replicator:
         )  # fmt: skip
         self.version.once_at(Release(0, 7), self._own_log.enable_renaming)
         self.version.once_at(Release(0, 7), lambda: self._reporter.enable_folding(lambda: self.retired.vector))
-        self.recording = StateRecording(store, self.membership, path.links, self._can_record, self._unsteady)
+        self.partial_copies = PartialCopies(store, self.membership, self.settings)
+        self.recording = StateRecording(
+            store, self.membership, path.links, self._can_record, self._unsteady, self.partial_copies.announce
+        )
         self.tenures: Tenures | None = None
         holder = Holder(identity.node, self.settings.lease_duration)
         if ring.version is not None and ring.database is not None:
@@ -223,7 +226,6 @@ class Replicator:
         reconciliations = Reconciliations(
             self.membership, self.leases, self.tenures, self.settings, self._emit, self._guard
         )
-        self.partial_copies = PartialCopies(store, self.membership, self.settings)
         self._state_gate = StateGate(
             store, self.membership, self.region, self._backfills, reconciliations, self.partial_copies
         )

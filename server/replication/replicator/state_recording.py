@@ -48,6 +48,7 @@ class StateRecording:
     Args:
         can_record: Whether this node is complete, and every data node of its region holds every key.
         on_batch: Called after each such batch; `note_changes` must follow.
+        on_replay: Called after each batch that another replica has recorded.
 
     Attributes:
         uncommitted: A join has been logged that no commit covers yet.
@@ -60,10 +61,11 @@ class StateRecording:
         links: Mapping[int, Link],
         can_record: Callable[[], bool],
         on_batch: Callable[[], None],
+        on_replay: Callable[[], None],
     ) -> None:
         self.uncommitted = False
         self._store, self._database, self._membership, self._links = store, membership.database, membership, links
-        self._can_record, self._on_batch = can_record, on_batch
+        self._can_record, self._on_batch, self._on_replay = can_record, on_batch, on_replay
         self._is_recording = False
         self._resyncs: dict[int, _Resync] = {}  # that have advanced within `TURN_SECONDS`, by id
         self._received: dict[Receiver, int] = {}  # the id of the resync that each link is recording
@@ -165,6 +167,7 @@ class StateRecording:
                 return cause
             if id_:
                 self._replayed[link] = id_
+                self._on_replay()
         self._on_batch()
         if cause is None and (kind in CLAIMS or kind == CLAIM_RECORD):
             self._end_resync(id_)

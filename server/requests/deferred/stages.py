@@ -17,6 +17,7 @@ from everwrite.errors import Behind, EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
+from everwrite.server.replication.protocol.wire.request_flags import WHOLE
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.used_keys import UsedKeys, may_use_undeclared
 from everwrite.server.requests.homes.forwarding.traces import Trace, trace_for
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.rpc.remote import Remote
     from everwrite.server.requests.sessions.causal_sessions import Sessions
     from everwrite.server.requests.sessions.watermarks import Watermarks
+    from everwrite.server.requests.sessions.whole_reads import WholeReads
 
 __all__ = ["Stages"]
 
@@ -58,6 +60,7 @@ class Stages:
     sessions: Sessions
     watermarks: Watermarks
     home_calls: HomeCalls
+    whole_reads: WholeReads
     across: GlobalQuorum | None = None  # without it, GLOBAL_QUORUM is LOCAL_QUORUM
     is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
     admit_quorum: Callable[[Sequence[bytes], float], None] = lambda _keys, _deadline: None  # see `ResidencyGate`
@@ -151,7 +154,7 @@ class Stages:
         return UsedKeys(keys, trace, self.sessions.fetches.bars, lambda key: trusts_home and self.homes.is_home(key))
 
     async def _await_session(self, command: Command, keys: list[bytes], deadline: float) -> dict[str, float]:
-        """Wait for its token, its context and its staleness bound. Returns the ages of the regions."""
+        """Wait for its token, context and staleness bound, and for whole transactions. Returns the regions' ages."""
         words, writes, ages = command.words, is_write(command.words), {}
         if command.positions:
             await self.sessions.reach(command.positions, () if writes else keys, deadline)
@@ -164,6 +167,8 @@ class Stages:
             ages = await self.watermarks.reach(command.within_ms / 1000, seconds_until(deadline))
         if (command.positions is not None or command.within_ms) and not writes:
             await self.guard.check_owned(keys, seconds_until(deadline))
+        if self.whole_reads.takes(words):
+            await self.whole_reads.settle(keys, deadline)
         return ages
 
     async def _run_at_level(
@@ -183,7 +188,7 @@ class Stages:
                 script.begin_run(behind=lack_of(self.store.applied, command.positions or {}) is not None)
             replies, refused = await self.remote.run_pipeline(
                 text, level, protocol, seconds, trace=script or trace, after=command.positions,
-                flags=flags, user=user, view=view, selectable=command.origin.selectable, gate=gate,
+                flags=flags | WHOLE, user=user, view=view, selectable=command.origin.selectable, gate=gate,
             )  # fmt: skip
             return (replies or None) if refused else replies
 

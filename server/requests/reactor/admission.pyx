@@ -11,11 +11,11 @@ from everwrite.server.commands.handlers.keyspace_commands cimport (
     ALL_DATABASES, count_takes_long, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
 )
 from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, cursors_init
-from everwrite.server.commands.resp.dispatch cimport Command, Family, arity_fits
+from everwrite.server.commands.resp.dispatch cimport Command, Family, KeyWalk, arity_fits, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.access cimport judge_command
 from everwrite.server.requests.connections.connection cimport (
-    AWAITS_ATTEMPT, Connection, Pausing, is_bound, monotonic_ns,
+    AWAITS_ATTEMPT, FLAG_ASK, FLAG_WHOLE, Connection, Pausing, is_bound, monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
@@ -64,6 +64,14 @@ cdef bint _uses_store_unrouted(const Command* command) noexcept nogil:
     if command == NULL or not (command.read_only or may_write(command)):
         return False
     return command.sweeps or command.run == NULL or not command.keyed
+
+
+cdef bint _reads_several_keys(const Connection* c, const Command* command) noexcept nogil:
+    """Whether a client's read could show part of a transaction, and has not been checked for that."""
+    if not is_data_command(command, &c.parser) or command.family != Family.FAMILY_READ or command.may_block:
+        return False
+    cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
+    return not (c.batch.region or c.batch.flags & (FLAG_ASK | FLAG_WHOLE)) and keys_next(&walk) and keys_next(&walk)
 
 
 @cython.final
@@ -190,6 +198,8 @@ cdef class Admission:
             return ADMIT_RETURN if is_bound(c) else ADMIT_ROUTE
         if keys != KEYS_ADMITTED or (c.pending.behind and is_data_command(command, &c.parser)):
             return ADMIT_DEFER
+        if self.partial and _reads_several_keys(c, command):
+            return ADMIT_DEFER
         if c.pending.awaits > AWAITS_ATTEMPT:
             return ADMIT_FORWARD
         return ADMIT_RUN if self.quorums.alone else self._place(c, command, level)
@@ -217,7 +227,7 @@ cdef class Admission:
             return count_takes_long(self.round.store, self.levels.databases, database, UNSWEPT_KEYS_MAX)
         if not is_data_command(command, &c.parser):
             return False
-        if command.run == run_keys and self.leaders.least_role == ROLE_CATCHING_UP:
+        if self.leaders.least_role == ROLE_CATCHING_UP:
             # The leader may lack keys, which a sweep fetches first.
             if self.leaders.governs(self.levels.level_of(c, command, &c.parser), c.batch.flags):
                 return True

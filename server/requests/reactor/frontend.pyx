@@ -424,6 +424,10 @@ cdef class Frontend:
         self.admission.loading, self.admission.loading_holds = loading, holds
         self.pause_clients(holds, holds, "loading")
 
+    def set_partial(self, bint partial):
+        """While `partial`, reads of several keys are deferred; see sessions/whole_reads.py."""
+        self.admission.partial = partial
+
     @property
     def loading(self):
         """Whether the store is bootstrapping; see `set_loading`."""

@@ -78,10 +78,11 @@ class Reach(NamedTuple):
 
 
 class StatesReply(msgspec.Struct, frozen=True):
-    """States with their `Store.transaction_positions`."""
+    """States with their `Store.transaction_positions`, and for a fetch the sender's applied vector."""
 
     states: list[bytes]
     transactions: dict[int, int] = {}
+    applied: dict[int, int] = {}
 
     @staticmethod
     def decode(data: bytes) -> StatesReply:

@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from everwrite.crdt.tokens import lack_of
-from everwrite.errors import Unavailable
+from everwrite.errors import ReadTimeout, Unavailable
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.requests.quorum.repair_waits import read_repaired
@@ -149,6 +149,26 @@ class Fetches:
         await self._arrivals.reach_transactions(reply.transactions, seconds)
         self._store.join_states(reply.states)
 
+    async def fetch_ahead(self, keys: Sequence[bytes], positions: dict[int, int], deadline: float) -> dict[int, int]:
+        """Join the keys of a node that has these positions, without waiting for the logs of their transactions.
+
+        Returns that node's applied vector; empty if no reachable node has them. Raises `ReadTimeout`.
+        """
+        while trio.current_time() < deadline:
+            payload = msgspec.msgpack.encode(_Asked(list(keys), positions, self._store.question(keys)))
+            request = Request(self._remote.ask, FETCH, payload, StatesReply.decode)
+            replies = await call_peers(request, InTurn(partial(self._nodes, keys, positions)), deadline)
+            if (reply := replies.first) is not None:
+                self._store.join_states(reply.states)
+                return reply.applied
+            if all(each.refused or not each.sent for each in replies.failures.values()):
+                return {}
+        raise ReadTimeout(
+            "a resync has brought some of the keys, and the others were not fetched in time: try again "
+            "(received 0, required 1)",
+            received=0, required=1,
+        )  # fmt: skip
+
     def _regions_of(self, keys: Sequence[bytes]) -> dict[str, Sequence[str]]:
         return {name: nodes for name, nodes in self._regions().items() if all(self._allows(name, key) for key in keys)}
 
@@ -172,7 +192,8 @@ class Fetches:
         if asked.question:
             await self._check_owned(asked.keys, seconds)
         states = self._store.answer(asked.question)
-        return msgspec.msgpack.encode(StatesReply(states, self._store.transaction_positions(states)))
+        reply = StatesReply(states, self._store.transaction_positions(states), dict(self._store.applied))
+        return msgspec.msgpack.encode(reply)
 
     async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]:
         """Whether each other region has a write of a key; None: it can't be reached."""

@@ -52,6 +52,17 @@ def test_only_a_leader_that_has_caught_up_starts_a_listing_by_itself(tmp_path) -
         assert not any(hands_up())
 
 
+def test_a_flush_at_a_leader_that_is_catching_up_runs_in_steps(tmp_path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node = Leased(host)
+        host.deferred = lambda client, args: node.frontend.reply(client.id, b"+IN STEPS\r\n")
+        node.lead(catching_up=ALL)
+        peer.send(request("FLUSHDB"))
+        node.tick(lambda: node.asked or not silent(peer))
+        assert not node.asked
+        assert peer.reply() == b"+IN STEPS\r\n"
+
+
 def test_a_listing_at_the_leader_waits_for_the_writes_that_it_shows(tmp_path) -> None:
     with ticking(tmp_path) as host, host.connect() as peer:
         node = Leased(host)
