@@ -22,7 +22,7 @@ class Bundled:
         self.folder = folder
         self.running = {}
         self._bases = {}
-        lines = ['cluster = "shop"', "[settings]", "partitions = 16", 'durability = "os"']
+        lines = ['cluster = "shop"', "[settings]", "partitions = 16", 'durability = "os"', "spread = true"]
         for region, count in regions.items():
             lines.append(f"[regions.{region}]")
             for node in (f"{region}-{number}" for number in range(count)):

@@ -184,6 +184,7 @@ class Node:
         self.redis_port, self.http_port, self.peer_port = (base + offset for offset in NODE_OFFSETS)
         self.options = [*options]
         self.python = sys.executable  # the interpreter, and thus the installed version, of the next start
+        self.spreads = True  # more data nodes than replicas make a sharded region
         self.variables: dict[str, str] = {}  # added to its environment
         self._background: Background | None = None
 
@@ -219,7 +220,9 @@ class Node:
             f"--http-port={self.http_port}",
             f"--peer-port={self.peer_port}",
         ]
-        arguments = ["serve", "--data=data", *ports, *self.options, *options]
+        # The previous release always spreads, and has no such setting.
+        spread = ["--spread=true"] * (self.spreads and self.python == sys.executable)
+        arguments = ["serve", "--data=data", *ports, *spread, *self.options, *options]
         self._background = Background(arguments, self.folder, "node", self.variables, python=self.python)
 
     def wait_ready(self) -> Self:
@@ -449,7 +452,8 @@ class Lab:
         """Start it and wait until all nodes are ready."""
         self.end()
         arguments = ["lab", f"--data={self.data}", f"--base-port={self.base_port}", f"--nodes={self.nodes}"]
-        arguments += [f"--regions={len(self.regions)}", f"--topology={self.topology}", *self.options]
+        arguments += [f"--regions={len(self.regions)}", f"--topology={self.topology}", "--set=spread=true"]
+        arguments += self.options
         self._background = Background(arguments + ([] if self.wan else ["--no-wan"]), self.folder, "lab")
         if len(self.regions) * self.nodes > 12:  # polling so many nodes would slow their start
             started = self._background

@@ -38,7 +38,7 @@ def await_reply(site, nodes, expected, *command, **login):
 
 def start_cluster(site, regions, head=""):
     """Deploy a smaller cluster with the guide's functions. `regions` maps names to numbers of nodes."""
-    text, nodes = f'cluster = "shop"\n{head}\n[settings]\npartitions = 16\n', []
+    text, nodes = f'cluster = "shop"\n{head}\n[settings]\npartitions = 16\nspread = true\n', []
     for region, count in regions.items():
         text += f"[regions.{region}]\n"
         for node in (f"{region}-{number}" for number in range(count)):

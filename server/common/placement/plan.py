@@ -23,6 +23,7 @@ from everwrite.server.common.placement.ring import (
     place,
     quorum_of,
 )
+from everwrite.server.common.placement.spares import kept_whole, promoted
 from everwrite.util.quantities import plural
 
 __all__ = [
@@ -48,6 +49,7 @@ class Change:
 
     `epoch`: only if that is the ring's; None: whichever it is. `regroup`: form replica groups, if the ring has none.
     `revert_to`: the nodes from before the change under way, to which the ring returns; it excludes the other fields.
+    `spread`: True makes the spares data nodes, False keeps an unsharded region so, and None takes roles as they are.
     """
 
     add: tuple[RingNode, ...] = ()
@@ -57,6 +59,7 @@ class Change:
     epoch: int | None = None
     regroup: bool = False
     revert_to: tuple[RingNode, ...] = ()
+    spread: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -102,7 +105,8 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
         return tuple(replace(node, address=ring.nodes[node.name].address) for node in change.revert_to)
     nodes = {name: ring.nodes[name] for name in (ring.nodes if ring.target is None else ring.target)}
     if _is_retry(ring, change):
-        change = Change()
+        change = Change(spread=change.spread)
+    was_whole = sum("data" in node.roles for node in nodes.values()) <= ring.replication_factor
 
     def take(name: str, why: str) -> RingNode:
         if name not in nodes:
@@ -112,11 +116,20 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
     for name in change.remove:
         take(name, "removed")
     for old, new in change.replace:
+        if new.name != old and new.name in nodes and nodes[new.name].spare:
+            del nodes[new.name]
         _put(nodes, _successor(take(old, "replaced"), new))
+    holders = [name for name, node in nodes.items() if "data" in node.roles]
     for node in change.add:
         _put(nodes, replace(node, slot=_free_slot(node.name, {each.placed_as for each in nodes.values()})))
     for name, weight in change.weights:
         _put(nodes, replace(take(name, "given another weight"), weight=weight))
+    if change.spread:
+        for spare in [node for node in nodes.values() if node.spare]:
+            slot = _free_slot(spare.name, {each.placed_as for each in nodes.values()})
+            nodes[spare.name] = replace(promoted(spare), slot=slot)
+    elif change.spread is not None and was_whole:
+        return kept_whole(nodes.values(), holders[: ring.replication_factor], ring.replication_factor)
     if change.regroup or (ring.grouped and (change.add or change.remove or change.replace)):
         return regrouped(nodes.values(), ring.replication_factor)
     return tuple(nodes[name] for name in sorted(nodes))
@@ -129,8 +142,8 @@ def _is_retry(ring: Ring, change: Change) -> bool:
 
     def includes(node: RingNode, *, any_slot: bool) -> bool:
         found = target.get(node.name)
-        return found is not None and found == replace(
-            node, weight=weights.get(node.name, node.weight), slot=found.slot if any_slot else node.slot
+        return found is not None and promoted(found) == replace(
+            promoted(node), weight=weights.get(node.name, node.weight), slot=promoted(found if any_slot else node).slot
         )
 
     return (

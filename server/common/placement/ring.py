@@ -39,6 +39,7 @@ __all__ = [
     "REPLICAS_MAX",
     "REPLICATION_FACTOR",
     "ROWS_BYTES_MAX",
+    "SPARE_SLOT",
     "WEIGHT_MAX",
     "WEIGHT_MIN",
     "Assignment",
@@ -72,6 +73,8 @@ ROLES: Final = ("data", "api")
 
 # A name, and a number when another node has taken that name's slot.
 SLOT_PATTERN: Final = NAME_PATTERN.removesuffix(r"\Z") + r"(\.[1-9][0-9]{0,5})?\Z"
+# Followed by a number; see spares.py.
+SPARE_SLOT: Final = "spare-node."
 
 _GROUP_SLOT: Final = re.compile(r"replica-group-([1-9][0-9]?)\.[1-9][0-9]?")
 _VERSION: Final = 1
@@ -106,6 +109,11 @@ class RingNode:
     def placed_as(self) -> str:
         """The name that its scores are made of."""
         return self.slot or self.name
+
+    @property
+    def spare(self) -> bool:
+        """Whether it could store data, but stores none while its region is kept whole."""
+        return self.slot.startswith(SPARE_SLOT)
 
     @property
     def group(self) -> int:

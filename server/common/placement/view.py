@@ -86,6 +86,7 @@ class ChangeBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True)
     replace: tuple[ReplaceBody, ...] = ()
     weights: dict[str, float] = {}
     regroup: bool = False
+    spread: bool | None = None
 
 
 class PinBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -118,9 +119,10 @@ def change_in(body: bytes) -> Change:
         tuple((each.old, each.new.node()) for each in wanted.replace),
         tuple(wanted.weights.items()),
         regroup=wanted.regroup,
+        spread=wanted.spread,
     )
-    if change == Change():
-        raise ValueError("the body names no change: give add, remove, replace, weights or regroup")
+    if change in (Change(), Change(spread=False)):
+        raise ValueError("the body names no change: give add, remove, replace, weights, regroup or spread")
     return change
 
 
@@ -186,7 +188,7 @@ def _node_shown(ring: Ring, name: str, state: State | None, alive: bool) -> dict
         "epoch": state.epoch if state is not None else None,
         "partitions": len(holdings),
         "filled": len(holdings & state.filled) if state is not None else None,
-    } | ({"group": node.group} if node.group else {})
+    } | ({"group": node.group} if node.group else {"spare": True} if node.spare else {})
 
 
 def plan_shown(ring: Ring, change: Change, partition_bytes: int | None) -> dict[str, Any]:
@@ -218,6 +220,7 @@ def plan_shown(ring: Ring, change: Change, partition_bytes: int | None) -> dict[
         "partitions": len(found.moves),
         "replicas": found.replicas,
         "bytes": about(found.replicas),
+        "spares": [node.name for node in nodes if node.spare],
         "separates_keys": separates_keys(ring, nodes),
         "splits_replica_sets": splits_replica_sets(ring, nodes),
         "moves": [{"partition": move.partition, "gains": move.gains, "loses": move.losses} for move in found.moves],

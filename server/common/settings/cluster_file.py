@@ -24,7 +24,9 @@ __all__ = ["Cluster", "Member", "parse_cluster", "with_nodes"]
 
 DATA_DIRECTORY: Final = Path("/var/lib/everwrite")
 # All nodes must agree on these.
-CLUSTER_WIDE: Final = ("partitions", "replication_factor", "placement", "pinned_buckets", "pinned_databases", "presets")
+CLUSTER_WIDE: Final = (
+    "partitions", "replication_factor", "spread", "placement", "pinned_buckets", "pinned_databases", "presets",
+)  # fmt: skip
 NODES_PER_HOST_MAX: Final = 21
 # Between the ports of two nodes of one host.
 PORT_STEP: Final = 10
@@ -260,7 +262,7 @@ def _nodes_of_host(host: Member, count: int) -> Iterator[Member]:
         yield host
         return
     shared = {"block_cache_bytes": SHARED_HOST_BLOCK_CACHE_BYTES, "index_bytes": SHARED_HOST_INDEX_BYTES}
-    shared = shared if count > 1 else {}
+    shared = shared | {"spread": True} if count > 1 else {}
     first = replace(host, settings={**shared, **host.settings, "rack": host.setting("rack") or host.name})
     yield first
     for number in range(2, count + 1):

@@ -550,6 +550,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     replication_factor: Annotated[
         int, msgspec.Meta(ge=1, le=ring.REPLICAS_MAX, description="Replicas of each partition in this region.")
     ] = ring.REPLICATION_FACTOR
+    spread: Annotated[
+        bool,
+        msgspec.Meta(
+            description="Shard a region that has more data nodes than replicas, as redis_cluster does. Otherwise the "
+            "further nodes are spares until `everwrite ring apply --spread`. Must be the same in a region."
+        ),
+    ] = False
     placement: Annotated[
         Literal["auto", "slots", "hash-tags", "whole-key"],
         msgspec.Meta(

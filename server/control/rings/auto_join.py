@@ -13,7 +13,7 @@ from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import Change, changed_nodes, separates_keys
 from everwrite.server.common.placement.ring import Ring, RingNode
 from everwrite.server.common.placement.view import as_option
-from everwrite.server.control.rings.ring_changes import Traffic, carry_out
+from everwrite.server.control.rings.ring_changes import Traffic, carry_out, with_layout
 from everwrite.server.control.rings.ring_host import LocalRing
 
 __all__ = ["AutoJoin"]
@@ -61,7 +61,7 @@ class AutoJoin:
     async def _is_harmless(self, ring: Ring) -> bool:
         """Whether joining is known to break no command that the region runs."""
         try:
-            if not separates_keys(ring, changed_nodes(ring, Change(add=(self._node,)))):
+            if not separates_keys(ring, changed_nodes(ring, with_layout(self._host, Change(add=(self._node,))))):
                 return True
         except ValueError:
             return True  # the proposal is refused, and says why

@@ -12,7 +12,7 @@ from everwrite.server.common.placement import driver
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.control.rings.ring_host import LocalRing
 
-__all__ = ["APPLY_SECONDS_MAX", "Pin", "Traffic", "carry_out", "with_groups"]
+__all__ = ["APPLY_SECONDS_MAX", "Pin", "Traffic", "carry_out", "with_layout"]
 
 # How long the nodes may take to agree on a change.
 APPLY_SECONDS_MAX: Final = 10.0
@@ -24,21 +24,22 @@ Traffic = Callable[[], Awaitable[Mapping[str, Any]]]
 Pin = Callable[[Collection[bytes]], Awaitable[list[str]]]
 
 
-def with_groups(host: LocalRing, change: Change) -> Change:
-    """`change`, forming replica groups if it grows an unsharded region that places keys by slot.
+def with_layout(host: LocalRing, change: Change) -> Change:
+    """`change`, saying whether it spreads the region: only if the operator or the settings have chosen that.
 
-    Such a region has no layout to keep.
+    An unsharded region that places keys by slot has no layout to keep, so it forms replica groups.
     """
-    ring = host.ring
-    if ring is not None and host.placement.slots and not ring.sharded and ring.replication_factor > 1 and change.add:
-        return replace(change, regroup=True)
-    return change
+    ring, slots, spread = host.ring, host.placement.slots, change.spread
+    if spread is None:
+        spread = change.regroup or bool(change.add and (host.spreads or slots))
+    regroups = spread and slots and ring is not None and not ring.sharded and ring.replication_factor > 1
+    return replace(change, spread=spread, regroup=change.regroup or regroups)
 
 
 async def carry_out(host: LocalRing, change: Change) -> driver.Request:
     """Ask for a change, and wait until it is agreed on or refused, APPLY_SECONDS_MAX at most."""
     try:
-        wanted = host.change(with_groups(host, change))
+        wanted = host.change(with_layout(host, change))
     except ValueError as error:
         return driver.Request(change, error=str(error))
     try:

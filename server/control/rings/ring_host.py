@@ -29,9 +29,10 @@ __all__ = ["LocalComparing", "LocalRegions", "LocalRing"]
 
 
 class LocalRing:
-    """A running node's view of its ring, and its requests to change it."""
+    """A running node's view of its ring, and its requests to change it. `spreads`: the setting `spread`."""
 
-    def __init__(self, store: everwrite.Database, replicator: Replicator, transport: Transport) -> None:
+    def __init__(self, store: everwrite.Database, replicator: Replicator, transport: Transport, spreads: bool) -> None:
+        self.spreads = spreads
         self._store = store
         self._replicator = replicator
         self._transport = transport

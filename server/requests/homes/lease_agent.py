@@ -233,7 +233,7 @@ class LeaseAgent:
         living = sorted({node, *self._living()}, key=lambda name: (self._faults(name), name))
         if 2 * len(living) > len(self._data_nodes()) and not self._store.read_only_because:
             reachable.add(region)
-        eligible = region not in self._homes.table.drained()
+        eligible = region not in self._homes.table.drained() and node in self._data_nodes()
         return Standing(reachable, eligible, living.index(node))
 
     async def _collect(self, sent: Round, region: str, payload: bytes) -> dict[str, bytes] | None:

@@ -65,7 +65,7 @@ class Routing:
         if config.join or replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
         self.residency = ResidencyGate(core.membership, frontend)
-        self.ring = LocalRing(store, replicator, transport)
+        self.ring = LocalRing(store, replicator, transport, config.spread)
         choice = NodeChoice(core.membership.rings, lambda: store.placement)
         commits = None
         if (tenures := replicator.tenures) is not None:

@@ -471,7 +471,7 @@ class Inspector:
             release=RELEASE,
             cluster_version=node.replicator.version.current,
             address=listeners.clients if listeners is not None else None,
-            roles=list(node.config.roles),
+            roles=list(node.config.roles) if node.replicator.membership.stores else ["api"],
             at_ms=time.time_ns() // 1_000_000,
             uptime_seconds=node.uptime_seconds,
             keys=store["keys"],

@@ -8,7 +8,7 @@ from typing import Any
 from everwrite.server.common.settings.cluster_file import parse_cluster
 from everwrite.server.common.settings.deployment_settings import NODES_SERVICE
 from everwrite.server.common.settings.writer import toml_line
-from everwrite.server.tools.assessment.sizing import GIB, MIB, Machines
+from everwrite.server.tools.assessment.sizing import GIB, MIB, REPLICAS, Machines
 
 __all__ = ["draft_cluster_file"]
 
@@ -34,6 +34,7 @@ def draft_cluster_file(
         "[settings]",
         f'block_cache_bytes = "{machines.block_cache_bytes // MIB}MiB"',
         *[f'index_bytes = "{machines.index_bytes // GIB}GiB"'] * bool(machines.index_bytes),
+        *["spread = true"] * (machines.nodes > REPLICAS),
         *(toml_line(setting, value) for setting, value in settings.items()),
         "",
         "# Of each node.",

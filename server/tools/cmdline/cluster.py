@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import shlex
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,7 +14,7 @@ import click
 
 from everwrite.errors import ConfigError
 from everwrite.server.tools.cmdline.data.backup import backup
-from everwrite.server.tools.cmdline.ring import traffic_lines
+from everwrite.server.tools.cmdline.ring import SPARES_NOTE, traffic_lines
 from everwrite.server.tools.cmdline.support.login import login_options
 from everwrite.server.tools.cmdline.support.node_api import NodeAddress, call_node
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option
@@ -103,9 +104,9 @@ def add_node(
 ) -> None:
     """Add nodes to REGION in FILE, and write their bundles.
 
-    Once started, they join the region's ring and receive their share of the keys. No other node needs a restart.
-    If that would separate keys that the region's transactions or scripts use together, they wait for `everwrite ring
-    apply`.
+    Once started, they join the region's ring. No other node needs a restart. An unsharded region gets spares, unless
+    it has the setting spread. If spreading would separate keys that the region's transactions or scripts use together,
+    they wait for `everwrite ring apply`.
     """
     _add(file, region, members, directory, output, new_region=False, address=address)
 
@@ -165,15 +166,25 @@ def _add(
         echo_line(f"Start the witness, and then run: everwrite config set {shlex.quote(setting)}")
     if output == "json" or new_region:
         return
-    data_nodes = [each for each in after.members if each.region == region and "data" in each.setting("roles")]
     if plan is not None:
         for line in traffic_lines(plan):
             click.echo(line)
-    elif any(each.name in entries and len(data_nodes) > each.setting("replication_factor") for each in data_nodes):
+    elif any(each.name in entries and _spreads(each) for each in _of_large_regions(after)):
         echo_line(
             f"{region} will be sharded: the keys of one transaction or script then need a common {{hash tag}}. If its "
             "traffic lacks one, the new nodes wait for an operator; --node or `everwrite ring plan` lists that traffic."
         )
+
+
+def _of_large_regions(parsed: Cluster) -> list[Member]:
+    """The data nodes of the regions that have more of them than replicas."""
+    holders = [each for each in parsed.members if "data" in each.setting("roles")]
+    sizes = Counter(each.region for each in holders)
+    return [each for each in holders if sizes[each.region] > each.setting("replication_factor")]
+
+
+def _spreads(member: Member) -> bool:
+    return bool(member.setting("spread") or member.setting("redis_cluster") or member.setting("placement") == "slots")
 
 
 def _plan(address: str, region: str, members: list[Member]) -> Any:
@@ -235,6 +246,8 @@ def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str
     if parsed.kubernetes:
         install = f"Install {directory / 'kubernetes' / 'chart'} with Helm, and the regions' values files beside it."
     echo_line(f"{install} Keep {directory} private, and back it up.")
+    if plan is None and not all(map(_spreads, _of_large_regions(parsed))):
+        echo_line(f"Unless a region is sharded already, its data nodes beyond the replicas are spares. {SPARES_NOTE}")
     if len(parsed.regions) == 2 and not parsed.witness:
         echo_line(WITHOUT_WITNESS)
     echo_line(f"{directory / 'monitoring'} has the files for Prometheus and Grafana.")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from everwrite.server.common.placement.ring import RingNode
     from everwrite.server.common.placement.view import NodeBody
 
-__all__ = ["ring", "traffic_lines"]
+__all__ = ["SPARES_NOTE", "ring", "traffic_lines"]
 
 # How often `--wait` looks, and how long it bears a node that doesn't answer.
 LOOK_SECONDS = 0.5
@@ -30,6 +30,7 @@ PIN_SECONDS = 60.0
 VOTERS_SECONDS = 3.0  # the asked node may learn of the new voters after the new ring
 
 NODE = "NAME=HOST:PORT[,weight=N][,rack=NAME][,roles=ROLE+ROLE]"
+SPARES_NOTE = "Spares store nothing, so that all keys stay on one replica set: see `everwrite ring plan --spread`."
 
 
 @click.group()
@@ -47,6 +48,11 @@ def change_options(command: Any) -> Any:
     """The options that say what shall change."""
     for option in (
         click.option("--regroup", is_flag=True, help="Divide the nodes into replica groups, now and in later changes."),
+        click.option(
+            "--spread/--no-spread",
+            default=None,
+            help="Shard the region over all its data nodes and spares.  [default: the setting spread]",
+        ),
         click.option("--weight", "weights", multiple=True, metavar="NAME=N", help="Change a node's weight."),
         click.option("--replace", "replaces", multiple=True, metavar=f"OLD={NODE}", help="Replace a node by another."),
         click.option("--remove", "removes", multiple=True, metavar="NAME", help="Remove a node."),
@@ -219,14 +225,19 @@ def _still_voting(address: str, region: str, nodes: list[str]) -> list[str]:
 
 
 def _body(
-    adds: tuple[str, ...], removes: tuple[str, ...], replaces: tuple[str, ...], weights: tuple[str, ...], regroup: bool
+    adds: tuple[str, ...],
+    removes: tuple[str, ...],
+    replaces: tuple[str, ...],
+    weights: tuple[str, ...],
+    regroup: bool,
+    spread: bool | None,
 ) -> bytes:
     import msgspec
 
     from everwrite.server.common.placement.view import ChangeBody, ReplaceBody
 
-    if not (adds or removes or replaces or weights or regroup):
-        raise click.UsageError("give a change: --add, --remove, --replace, --weight or --regroup")
+    if not (adds or removes or replaces or weights or regroup or spread):
+        raise click.UsageError("give a change: --add, --remove, --replace, --weight, --spread or --regroup")
     pairs = [text.partition("=") for text in replaces]
     return msgspec.json.encode(
         ChangeBody(
@@ -235,6 +246,7 @@ def _body(
             tuple(ReplaceBody(old, _node(text, "--replace")) for old, _, text in pairs),
             {name: _number(text, "--weight") for name, _, text in (text.partition("=") for text in weights)},
             regroup,
+            spread,
         )
     )
 
@@ -283,8 +295,9 @@ def _ring_text(found: Any) -> str:
         rows.append(
             (
                 node["name"], node["address"] or "-", f"{node['weight']:g}", node["rack"] or "-",
-                "+".join(node["roles"]), str(node["partitions"]), _or_dash(node["filled"]),
-                _or_dash(node["partitions_led"] if leased else None), _or_dash(node["epoch"]), state,
+                "spare" if node.get("spare") else "+".join(node["roles"]), str(node["partitions"]),
+                _or_dash(node["filled"]), _or_dash(node["partitions_led"] if leased else None),
+                _or_dash(node["epoch"]), state,
             )
         )  # fmt: skip
     what = f"{plural(found['partitions'], 'partition')}, {plural(found['replication_factor'], 'replica')}"
@@ -292,6 +305,8 @@ def _ring_text(found: Any) -> str:
     for group in sorted({node["group"] for node in found["nodes"] if "group" in node}):
         members = [node["name"] for node in found["nodes"] if node.get("group") == group]
         lines.append(f"group {group}: {', '.join(members)}")
+    if any(node.get("spare") for node in found["nodes"]):
+        lines.append(SPARES_NOTE)
     if placement := found.get("placement"):
         lines.append(_placement_line(placement))
     if not leased:
@@ -346,7 +361,7 @@ def traffic_lines(plan: Any) -> list[str]:
     from everwrite.server.tools.labs.view import columns
 
     if (traffic := plan.get("multi_key_traffic")) is None:
-        return []
+        return [f"Spares: {', '.join(plan['spares'])}. {SPARES_NOTE}"] if plan.get("spares") else []
     lines = ["", "No command with keys in several partitions was seen in the last day."]
     if traffic["items"]:
         rows = [("database", "command", "calls", "last", "example keys")]
@@ -364,6 +379,8 @@ def traffic_lines(plan: Any) -> list[str]:
             "First give their keys a common {hash tag}, or run `everwrite ring pin` for their database or bucket.",
             "To replace a node, use --replace: an unsharded region then stays unsharded.",
         ]
+    if plan["splits_replica_sets"]:
+        lines.append("MGET, MSET, DEL and EXISTS will be atomic only for keys of one replica set.")
     if traffic["missing"]:
         lines.append(f"The traffic of {', '.join(traffic['missing'])} is unknown: no answer.")
     return lines

@@ -7,11 +7,25 @@ is `quiet`. It enters `fault` once, around the part that the step's fault is to 
 import re
 import shutil
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tests.combination import checks, copies, erasure, plans, races, residency, scripts, search, users, way_back, way_in
+from tests.combination import (
+    checks,
+    copies,
+    erasure,
+    partitions,
+    plans,
+    races,
+    residency,
+    scripts,
+    search,
+    users,
+    way_back,
+    way_in,
+)  # fmt: skip
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
@@ -79,6 +93,22 @@ def grow(run, rng, fault):
     added = cluster.add(FIRST_REGION, max(1, REPLICAS - len(cluster.up(FIRST_REGION))), "--join=true")
     cluster.start(added)
     _change_ring(cluster, fault, [f"--add={node.name}={cluster.network.address(node)}" for node in added])
+
+
+@operation("spare", needs=lambda shape: shape.nodes == REPLICAS and not shape.mixed)
+def spare(run, rng, fault):
+    """A fourth node joins without sharding the region, and takes the place of one that is removed."""
+    cluster = run.cluster
+    old = rng.choice(cluster.up(FIRST_REGION))
+    cluster.start(added := cluster.add(FIRST_REGION, 1, "--join=true"))
+    _change_ring(cluster, nullcontext(), ["--no-spread", f"--add={added[0].name}={cluster.network.address(added[0])}"])
+    run.load.advance()
+    if cluster.get(old, "/v1/ring")["sharded"]:
+        run.report("a fourth node leaves the region whole", FIRST_REGION, added[0].name)
+    cluster.wait_voters()
+    _change_ring(cluster, fault, [f"--remove={old.name}"], [old])
+    cluster.stop([old])
+    cluster.remove([old])
 
 
 @operation("shrink", needs=lambda shape: shape.nodes > REPLICAS, leaves=lambda old: replace(old, nodes=old.nodes - 1))
@@ -328,6 +358,7 @@ _INDEX_COMMANDS = "FT.CREATE", "FT.ALTER", "FT.ALIASADD", "FT.ALIASUPDATE", "FT.
 operation("reindex", *_INDEX_COMMANDS, quiet=True)(search.drop_and_create)
 operation("limited user")(users.limit_user)
 operation("race", needs=races.is_possible, quiet=True)(races.race)
+operation("partition", needs=partitions.is_possible, quiet=True)(partitions.partition)
 
 
 # Data

@@ -74,7 +74,7 @@ class NodeCore(Core):
         self.config = NodeConfig(
             region=node.identity.region, node=node.identity.node, partitions=PARTITIONS_MIN, buckets=node.buckets,
             request_timeout_ms=int(settings.request_timeout * 1000), max_clock_drift_ms=settings.max_clock_drift_ms,
-            join_cluster=node.join_cluster, **node.options,
+            join_cluster=node.join_cluster, spread=True, **node.options,
         )  # fmt: skip
 
 

@@ -29,6 +29,7 @@ class FakeRing:
         nodes = [RingNode("a", "a:1"), RingNode("b", "b:1", 2.0, "r1"), RingNode("c", "c:1")]
         self.ring: Ring | None = initial_ring("eu", nodes, 16, 2)
         self.placement = PlacementRule(4, [b"orders:"])
+        self.spreads = True
         self.undecided = False
         self.requests: list[Request] = []
         self.bytes: int | None = 1000

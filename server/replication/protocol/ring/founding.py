@@ -1,9 +1,9 @@
-"""Decides when the nodes of a new region begin with replica groups. Sans-I/O.
+"""Decides when the nodes of a new region begin with replica groups or spares. Sans-I/O.
 
 A node with an empty directory cannot tell whether its region is new, or already runs on the first ring of an earlier
 release. So it has no ring until a peer sends one, or until all of the region's data nodes turn out to be waiting too.
 Other regions may remember a first ring of this one, so they get time to send it. If they are cut off for longer, the
-grouped ring *supersedes* the one that they remember: it is founded only when no data node is left that uses the other.
+new ring *supersedes* the one that they remember: it is founded only when no data node is left that uses the other.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from everwrite.server.common.placement.replica_groups import grouped_ring
 from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.placement.spares import first_rings
 from everwrite.server.replication.protocol.wire.messages import Hello
 
 __all__ = ["PATIENCE_SECONDS", "Founding", "supersedes"]
@@ -23,20 +23,19 @@ NEWS_SECONDS: Final = 0.5
 
 
 def supersedes(ring: Ring, other: Ring) -> bool:
-    """Whether both are first rings of the same settings, `ring` with replica groups and `other` without."""
-    if (ring.epoch, other.epoch) != (1, 1) or not ring.grouped or other.grouped:
+    """Whether both are first rings of the same settings, `ring` with replica groups or spares and `other` without."""
+    if (ring.epoch, other.epoch) != (1, 1) or other.grouped or ring.digest() == other.digest():
         return False
-    grouped = grouped_ring(other)
-    return grouped is not None and grouped.digest() == ring.digest()
+    return any(each.digest() == ring.digest() for each in first_rings(other))
 
 
 class Founding:
-    """The wait of `node`, with peers in `regions`. `ring` is the first ring if the region is new, else `earlier`."""
+    """The wait of `node`, with peers in `regions`. `ring` is the first ring of a new region, `earlier` a plain one."""
 
     def __init__(self, node: str, ring: Ring, earlier: Ring, regions: Iterable[str]) -> None:
         self.ring = ring
         self._earlier = earlier
-        self._awaited = set(ring.data_nodes()) - {node}
+        self._awaited = set(earlier.data_nodes()) - {node}
         self._unmet = set(regions) - {ring.region}
         self._news_at = 0.0
         self.due_at: float | None = None
@@ -58,8 +57,8 @@ class Founding:
 
     def next_time(self, connected: Collection[str]) -> float | None:
         """`due_at`, unless a data node is not `connected`: another region may have sent it a ring since its hello."""
-        return self.due_at if all(node in connected for node in self.ring.data_nodes()) else None
+        return self.due_at if all(node in connected for node in self._earlier.data_nodes()) else None
 
     def expected(self, ring: Ring) -> Ring:
         """The first ring that the configuration gives in the layout of a peer's `ring`."""
-        return self.ring if ring.grouped else self._earlier
+        return next((each for each in first_rings(self._earlier) if each.digest() == ring.digest()), self.ring)

@@ -488,7 +488,7 @@ class Membership:
             raise PeerError(
                 f"{link.session.who} uses another ring {ring.epoch} of region {ring.region} than this node: "
                 f"{_shown(ring)} there, {_shown(known)} here; configure each node of a region with all the others as "
-                "peers, and with the same partitions and replication_factor",
+                "peers, and with the same partitions, replication_factor and spread",
                 cause="region_mismatch",
             )
         if ring.partitions != self._partitions:

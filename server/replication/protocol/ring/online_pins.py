@@ -177,8 +177,8 @@ class OnlinePins:
         return (
             f"region {ring.region} is sharded. If one replica set has room for all of its keys, pin online: at a node "
             f"of that region run `everwrite ring apply {removes} --wait`, leave the removed nodes running, repeat this "
-            f"command ten minutes later, and run `everwrite ring apply {adds}`. Otherwise stop the cluster and run "
-            "`everwrite ring migrate`"
+            f"command ten minutes later, and run `everwrite ring apply --spread {adds}`. Otherwise stop the cluster "
+            "and run `everwrite ring migrate`"
         )
 
     def _add(self, pins: Collection[bytes]) -> bool:

@@ -18,8 +18,8 @@ from everwrite.api.database import Database
 from everwrite.crdt.stability import report_name
 from everwrite.errors import ConfigError
 from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
-from everwrite.server.common.placement.replica_groups import grouped_ring
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring, partitions_in
+from everwrite.server.common.placement.spares import first_rings
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.system_entries import FilledEntry, ReportEntry
 
@@ -53,9 +53,8 @@ class RingTraces:
         return found
 
     def layout_of(self, ring: Ring) -> Ring:
-        """A first ring, or the one with its nodes in replica groups if only that fits the last ring."""
-        grouped = grouped_ring(ring) if self.contradictions(ring) else None
-        return ring if grouped is None or self.contradictions(grouped) else grouped
+        """The layout of a first ring that fits the last ring; `ring` itself if none does."""
+        return next((each for each in first_rings(ring) if not self.contradictions(each)), ring)
 
     def confirm(self, ring: Ring) -> bool:
         """Whether `ring` places all data as the last ring did."""

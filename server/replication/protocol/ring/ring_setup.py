@@ -10,6 +10,7 @@ from everwrite.integrity.node_state import REBUILDING
 from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.common.placement.replica_groups import grouped_ring
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring
+from everwrite.server.common.placement.spares import whole_ring
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.util.addresses import ANY_HOST, is_loopback
 from everwrite.server.replication.protocol.reports import has_run
@@ -28,30 +29,35 @@ def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
     when the stored rings name other nodes and this one has no certificates to reach them.
     """
     kept = RingFile(config.data, "ring"), RingFile(config.data, "ring-votes")
-    ring = None if config.join else _configured_ring(config)
+    ring = plain = None if config.join else _configured_ring(config)
+    spreads = config.spread or config.redis_cluster or (store is not None and store.placement.slots)
+    whole = None if plain is None or spreads else whole_ring(plain)
     if store is not None and ring is not None:
-        ring = ring_traces(store, config.region).layout_of(ring)
+        traces = ring_traces(store, config.region)
+        # A node of a sharded region records its partitions.
+        ring = whole if whole is not None and not any(traces.nodes.values()) else traces.layout_of(ring)
         _fit_stored_rings(config, store, ring, *kept)
     lost = None if store is None else check_ring_file(config.region, store, ring, *kept)
     version = RingFile(config.data, "features") if store is not None else None
-    founding = None if store is None or ring is None or lost else _founding_ring(store, ring, kept[0])
+    founding = None if store is None or plain is None or lost else _founding_ring(store, plain, whole, kept[0])
+    ring = plain if founding is not None else ring
     return RingSetup(
         None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost, version, founding,
         config.join_cluster,
     )  # fmt: skip
 
 
-def _founding_ring(store: Database, configured: Ring, file: RingFile) -> Ring | None:
+def _founding_ring(store: Database, configured: Ring, whole: Ring | None, file: RingFile) -> Ring | None:
     """The first ring of a new region, if the node has to find out whether its region is one; see founding.py."""
     if store.key_count() or ring_traces(store, configured.region).epoch:
         return None
-    grouped = grouped_ring(configured)
+    new = whole or grouped_ring(configured)
     if file.load() is not None:
-        return grouped or configured
-    if grouped is None or has_run(store):
+        return new or configured
+    if new is None or has_run(store):
         return None
     file.save(encode_rings(()))  # so that the node goes on waiting after a restart
-    return grouped
+    return new
 
 
 def _is_restored(store: Database, file: RingFile) -> bool:

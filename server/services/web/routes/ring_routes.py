@@ -20,7 +20,7 @@ from everwrite.server.common.placement.view import (
     plan_shown,
     ring_shown,
 )
-from everwrite.server.control.rings.ring_changes import APPLY_SECONDS_MAX, Pin, Traffic, carry_out, with_groups
+from everwrite.server.control.rings.ring_changes import APPLY_SECONDS_MAX, Pin, Traffic, carry_out, with_layout
 from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.services.web.bodies import error_response, json_response, small_body
 from everwrite.server.services.web.specs import describe
@@ -61,7 +61,7 @@ class _Handlers:
         if ring is None:
             return _no_ring()
         try:
-            shown = plan_shown(ring, with_groups(self._host, change), self._host.partition_bytes())
+            shown = plan_shown(ring, with_layout(self._host, change), self._host.partition_bytes())
         except ValueError as error:
             return error_response(409, "ring_refused", str(error))
         traffic = await self._traffic() if shown["separates_keys"] else None

@@ -141,7 +141,9 @@ def test_later_nodes_join_and_the_first_ring_stays(ew):
 def test_add_node_warns_of_sharding_and_asks_a_node_for_the_traffic(ew, served):
     run(ew, "init")
     assert "sharded" not in ew.output("cluster", "add-node", "cluster.toml", "eu", "eu-1=10.0.2.1", "eu-2=10.0.2.2")
-    assert "eu will be sharded" in ew.output("cluster", "add-node", "cluster.toml", "eu", "eu-3=10.0.2.3")
+    assert "are spares" in ew.output("cluster", "add-node", "cluster.toml", "eu", "eu-3=10.0.2.3")
+    edit("[settings]", "[settings]\nspread = true")
+    assert "eu will be sharded" in ew.output("cluster", "add-node", "cluster.toml", "eu", "eu-5=10.0.2.5")
     assert not served.asked
     item = {"database": 0, "command": "EVALSHA", "calls": 7, "seconds_ago": 1, "keys": [{"text": "a"}, {"text": "b"}]}
     served.node.traffic = {"items": [item], "missing": []}

@@ -13,6 +13,7 @@ from everwrite.server.control.rings import auto_join
 @pytest.mark.parametrize(("alive", "proposes"), [("abcd", False), ("bcd", True)])
 def test_only_a_node_that_is_down_may_be_missing(monkeypatch, alive, proposes):
     host = SimpleNamespace(ring=initial_ring("eu", map(RingNode, "abc"), 16), states=lambda: ({}, set(alive)))
+    host.spreads, host.placement = True, SimpleNamespace(slots=False)
     proposed = []
 
     async def traffic():

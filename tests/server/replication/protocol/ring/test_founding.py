@@ -5,6 +5,7 @@ import pytest
 import everwrite
 from everwrite.server.common.placement.replica_groups import grouped_ring
 from everwrite.server.common.placement.ring import RingNode, bitmap_of, initial_ring
+from everwrite.server.common.placement.spares import whole_ring
 from everwrite.server.common.settings.config import NodeConfig, Peer
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
@@ -149,8 +150,10 @@ def test_the_data_shows_the_layout_of_a_lost_ring_file(ring):
 
 
 @pytest.mark.parametrize("past", ["none", "waited", "ran", "has keys"])
-def test_only_a_new_directory_waits(past, tmp_path):
-    config = NodeConfig(data=tmp_path, peers=tuple(Peer("local", f"h:{n}", f"n{n}") for n in range(1, 6)))
+@pytest.mark.parametrize(("spread", "layout"), [(True, grouped_ring), (False, whole_ring)])
+def test_only_a_new_directory_waits(past, spread, layout, tmp_path):
+    peers = tuple(Peer("local", f"h:{n}", f"n{n}") for n in range(1, 6))
+    config = NodeConfig(data=tmp_path, peers=peers, spread=spread)
     with everwrite.open(tmp_path, durability="os") as store:
         if past == "waited":
             ring_setup(config, store)
@@ -160,4 +163,5 @@ def test_only_a_new_directory_waits(past, tmp_path):
             announce_origin(store, Identity("everwrite", "local", "local-0"))
         setup = ring_setup(config, store)
     assert not setup.initial.grouped
-    assert setup.founding == (grouped_ring(setup.initial) if past in ("none", "waited") else None)
+    assert setup.founding == (layout(setup.initial) if past in ("none", "waited") else None)
+    assert setup.initial.sharded == (spread or setup.founding is not None)

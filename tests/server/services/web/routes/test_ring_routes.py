@@ -303,8 +303,9 @@ def test_a_plan_lists_the_commands_that_it_would_break(served: Served) -> None:
     item = {"database": 1, "command": "MULTI", "calls": 40, "seconds_ago": 3, "keys": keys}
     served.node.traffic = {"items": [item], "missing": ["eu/c"]}
     lines = served.run("plan", "--add", "d=d:1")[1].splitlines()
-    assert "would get CROSSSLOT from now on" in lines[-6]
-    assert lines[-4].split() == ["1", "MULTI", "40", "3", "s", "ago", '"cart\\u001b"', "base64:/w=="]
+    assert "would get CROSSSLOT from now on" in lines[-7]
+    assert lines[-5].split() == ["1", "MULTI", "40", "3", "s", "ago", '"cart\\u001b"', "base64:/w=="]
+    assert lines[-2].startswith("MGET, MSET, DEL and EXISTS will be atomic only")
     assert lines[-1].startswith("The traffic of eu/c is unknown")
     assert "until the partitions have moved" in served.run("plan", "--replace", "c=d=d:1")[1]
     unmoved = json.loads(served.run("plan", "--add", "d=d:1,roles=api", "--output", "json")[1])
