@@ -332,7 +332,7 @@ cdef class Client:
     @property
     def in_transaction(self):
         """Whether it is between WATCH or MULTI and the end of that transaction."""
-        return self.connection != NULL and (self.connection.transaction.open or self.connection.transaction.key_count > 0)
+        return self.queued >= 0 or (self.connection != NULL and self.connection.transaction.key_count > 0)
 
     @property
     def queued(self):
