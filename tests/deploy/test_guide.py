@@ -95,7 +95,8 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
     assert len(re.findall(r"healthy .* 3/3", site.shell.run(blocks(PAGE, "Start with systemd")[1]))) == 2
     eventually(lambda: re.search(r"witness tie at \S+ healthy, [^,\n]+\n", at("eu-west-0", "status")), seconds=90)
     eventually(lambda: b"newly stored" in (site.machines["us-east-0"].disk / "journal").read_bytes(), seconds=90)
-    site.shell.run(f"ssh us-east-0{DOMAIN} '/opt/everwrite/bin/everwrite backups verify {BACKUPS}'")
+    verify = f"backups verify {BACKUPS} --key-file=/etc/everwrite/backup.key"
+    site.shell.run(f"ssh us-east-0{DOMAIN} '/opt/everwrite/bin/everwrite {verify}'")
     key = (site.machines["eu-west-0"].disk / "etc/everwrite/eu-west-0.key").stat()
     assert (key.st_uid, key.st_mode & 0o777) == (0, 0o640)
 

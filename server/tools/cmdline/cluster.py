@@ -87,7 +87,7 @@ def _check_schedule(arguments: list[str], source: str) -> None:
             return
         raise ConfigError(f"{source}: backup: {error.format_message()}") from None
     if given["to"] or given["dry_run"]:
-        raise ConfigError(f'{source}: backup: options: must be options of a schedule, like ["--archive-log"]')
+        raise ConfigError(f'{source}: backup: options: must be options of a schedule, like ["--verify"]')
 
 
 @cluster.command("add-node")
@@ -248,6 +248,13 @@ def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str
     echo_line(f"{install} Keep {directory} private, and back it up.")
     if plan is None and not all(map(_spreads, _of_large_regions(parsed))):
         echo_line(f"Unless a region is sharded already, its data nodes beyond the replicas are spares. {SPARES_NOTE}")
+    if parsed.backup is None:
+        echo_line("There are no scheduled backups: add a table [backup] with a destination.")
+    elif parsed.backup.encrypt:
+        echo_line(
+            f"Copy {directory / 'backup.key'} to a place apart from the hosts and the backups, such as a password "
+            "manager: no backup can be restored without it."
+        )
     if len(parsed.regions) == 2 and not parsed.witness:
         echo_line(WITHOUT_WITNESS)
     echo_line(f"{directory / 'monitoring'} has the files for Prometheus and Grafana.")

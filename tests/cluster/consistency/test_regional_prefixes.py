@@ -329,7 +329,8 @@ def test_a_backup_has_the_keys_of_every_region(lab, clients, tmp_path):
     run(lab.port("us-east", "http"), "backup", "backups")
     for each in (east, west):
         each.mset(dict.fromkeys([*keys, "kept:b"], "new"))
-    assert "has the keys of us-east:" in run(lab.port("eu-west", "http"), "restore", "backups", "--existing=replace")
+    own = "restore", "backups", "--existing=replace", "--from-region=eu-west"
+    assert "has the keys of us-east:" in run(lab.port("eu-west", "http"), *own)
     replicate(clients)
     assert (east.mget(*keys, "kept:b"), west.mget(*keys, "kept:b")) == ([b"new"] * 3, [b"west", b"west", None])
     with running_node(tmp_path) as node, node.client() as restored:
@@ -341,7 +342,8 @@ def test_a_backup_has_the_keys_of_every_region(lab, clients, tmp_path):
     east.flushdb()
     west.set("jobs:a", "newest")
     replicate(clients)
-    said = run(lab.port("eu-west", "http"), "restore", "backups", "--before-flush", "--existing=replace")
+    undo = "--before-flush", "--existing=replace", "--allow-inexact"
+    said = run(lab.port("eu-west", "http"), "restore", "backups", *undo)
     assert "the regional prefix jobs: is left out, because the flush emptied that of us-east" in said
     assert west.mget(keys) == [b"newest", b"west"]
 
@@ -353,7 +355,7 @@ def test_a_backup_has_the_keys_of_every_region(lab, clients, tmp_path):
         holder.flushdb()
     done(lab, "us-east", "hand-back", database=0, region="eu-west")
     west.mset({"login": "new", "cart": "new"})
-    run(lab.port("eu-west", "http"), "restore", "later", "--before-flush", "--existing=replace")
+    run(lab.port("eu-west", "http"), "restore", "later", *undo)
     assert west.mget(*keys, "login", "cart") == [b"newest", b"west", b"new", b"new"]
 
 

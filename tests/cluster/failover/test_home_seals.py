@@ -266,7 +266,7 @@ def test_late_writes_stay_apart_while_the_new_home_is_down(nodes: list[Node], li
     assert content_at(c, 7) == moved_on
     assert "move the keys to c first" in run(c, "home", "move", "--database", 7, "a", "--force", check=False).stderr
     run(a, "backup", tmp_path)
-    said = run(a, "restore", tmp_path, "--database=7", "--existing=replace", "--dry-run").stderr
+    said = run(a, "restore", tmp_path, "--database=7", "--existing=replace", "--dry-run", check=False).stderr
     assert "late writes into 1 key, such as 'jobs'" in said
 
     for region in "ca":
