@@ -69,6 +69,21 @@ def test_the_delete_wins(three, add, removal, left, by_state):
 
 
 @pytest.mark.parametrize("add", ADDS)
+def test_an_add_that_overtakes_the_delete_before_it_stays(three, add):
+    one, two, third = three
+    one(add, "k", *OLD)
+    converge(three)
+    one("del", "k")
+    stream_changes(one.store, third.store)
+    third(add, "k", *(later := [f"later{number}" for number in range(50)]))
+    stream_changes(third.store, two.store)
+    two(add, "k", *(f"new{number}" for number in range(1000)))
+    converge(three)
+    assert not any(one(add, "k", *later) if add == "bf.madd" else [one(add, "k", *later)])
+    assert 1000 < one(ADDS[add], "k") < 1100
+
+
+@pytest.mark.parametrize("add", ADDS)
 def test_adds_after_a_collected_delete_stay(three, add):
     one, two, _ = three
     one(add, "k", *OLD)
