@@ -139,10 +139,14 @@ cdef class ForwardQueue:
 
     cdef bint is_abandoned(self, const Slot* slot) noexcept nogil:
         cdef Connection* c = slot.connection
-        if c != NULL and slot.homed and c.pending.awaits == AWAITS_ATTEMPT and peer_closed(c):
+        if c == NULL or not slot.homed or c.socket.source.descriptor < 0:
+            return c == NULL
+        # A client may close right behind its write. One that closes after a request timeout has given up on it.
+        cdef int64_t timeout_at_ns = slot.latest_ns - (HOME_PATIENCE - 1) * self.levels.timeout_ns
+        if (c.pending.awaits == AWAITS_ATTEMPT or (slot.patient and monotonic_ns() > timeout_at_ns)) and peer_closed(c):
             self.connections.drop(c)
             return True
-        return c == NULL
+        return False
 
     cdef list keys_of(self, const Batch* batch, const Slot* slot):
         cdef size_t consumed = 0

@@ -59,6 +59,20 @@ class Workers:
         return time.monotonic() - began
 
 
+def test_a_command_does_not_run_after_its_client_has_timed_out(tmp_path):
+    with two_regions(tmp_path, 1) as cluster:
+        wait_voting(cluster)
+        cluster.must("home", "move", "--ordered", "all", "r0", at="r0")
+        cluster.command("r1", 0, "RPUSH", "jobs", "first", "second")
+        assert cluster.command("r1", 0, "LPOP", "jobs") == b"first"
+        impatient = redis.Redis(HOST, cluster.first_up("r1").redis_port, retry=Retry(NoBackoff(), 0), socket_timeout=3)
+        with lost(cluster, "cut", "r0", "r1"), impatient, pytest.raises(redis.TimeoutError):
+            impatient.lpop("jobs")
+        cluster.command("r1", 0, "SET", "healed", 1, "NX")
+        time.sleep(3)
+        assert cluster.command("r1", 0, "LPOP", "jobs") == b"second"
+
+
 def test_no_job_is_lost_or_repeated_and_no_lock_is_shared(tmp_path):
     with two_regions(tmp_path, 3) as cluster, ThreadPoolExecutor(4) as pool:
         wait_voting(cluster)
