@@ -141,8 +141,11 @@ class Intake:
             args, level, client.protocol, client.positions, within_ms,
             relay=True, user=client.user, database=database, view=view if is_regional_id(view) else 0,
         )  # fmt: skip
-        if is_write(args) and self._stages.homes.table.routes():
-            client.wrote_away |= self._forwarder.leaders.mask_of({*map(self._stages.homes.home_of, keys)})
+        homes = self._stages.homes
+        if self._frontend.levels.home_to_order(args, database):
+            client.wrote_away |= self._forwarder.leaders.mask_of({homes.table.order_home_of(keys)})
+        elif is_write(args) and homes.table.routes():
+            client.wrote_away |= self._forwarder.leaders.mask_of({*map(homes.home_of, keys)})
         waits = command.positions is not None or within_ms or self._waits(args, level)
         if not waits and (split := self._split(command, isolate=True)):
             self._scatter(client, split, level, deadline)

@@ -179,7 +179,8 @@ cdef class Admission:
             return self.refuse_loading(c, level)
         if c.batch.expires_ns and not (c.read.refusal and level) and self._is_late_write(c, command):
             # After a stall its client may still be waiting. The sender knows, and then sends it again.
-            if not c.batch.roams and monotonic_ns() < self.levels.watchdog.grace_until_ns():
+            # Another region's client waits much longer than one batch may take.
+            if c.batch.region or (not c.batch.roams and monotonic_ns() < self.levels.watchdog.grace_until_ns()):
                 return ADMIT_RETURN
             return self._refuse(TOO_LATE)
         if c.socket.stamped and c.read.credit == 0:

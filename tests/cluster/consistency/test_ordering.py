@@ -121,6 +121,25 @@ def test_ordered_writes_do_not_undo_the_plain_writes_of_an_isolated_region(lab):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("level", ["LOCAL_QUORUM", "GLOBAL_QUORUM"])
+def test_wait_counts_only_the_regions_that_have_an_ordered_write(lab, level):
+    home = homes(lab, lab.regions[0])[0]["region"]
+    sender, third = (region for region in lab.regions if region != home)
+    with redis.Redis(HOST, lab.port(sender), single_connection_client=True) as client:
+        client.execute_command("EW.CONSISTENCY", level)
+        eventually(lambda: client.set("awaited", 0, get=True) and client.wait(2, 1000) == 2, seconds=30)
+    with redis.Redis(HOST, lab.port(sender), single_connection_client=True) as client:
+        client.execute_command("EW.CONSISTENCY", level)
+        lab.control("cut", home, third)
+        try:
+            assert client.set("awaited", level, xx=True)
+            count = client.wait(2, 300)
+            assert count == 1 or lab.client(third).get("awaited") == level.encode()
+        finally:
+            lab.heal()
+
+
+@pytest.mark.slow
 def test_status_names_the_cost_and_its_advice_ends_it(lab):
     away = next(region for region in lab.regions if region != homes(lab, lab.regions[0])[0]["region"])
     client, setting = lab.client(away), "buckets.login:.ordering=local"
