@@ -251,6 +251,9 @@ class Node:
             opened.callback(close_all, clustered)
             sentinel = listen(config.host, config.sentinel_port, "sentinel_port") if config.sentinel_port else []
             opened.callback(close_all, sentinel)
+            plain_port = config.tls.plain_port if config.tls is not None else 0
+            plain = listen(config.host, plain_port, "tls.plain_port") if plain_port else []
+            opened.callback(close_all, plain)
             http = listen(config.host, config.http_port, "http_port")
             opened.callback(close_all, http)
             peers = listen(config.peer_host, config.peer_port, "peer_port") if config.certs is not None else []
@@ -276,13 +279,15 @@ class Node:
                 self.failover.health.lull.install()
                 loop = NativeLoop(frontend.stalls)
                 await nursery.start(self.messaging.transport.run, trio_listeners(peers), loop)
+                if tls is not None:
+                    tls.certificate_watchers.append(self.redis.access.log_in_by_certificate)
                 context = tls.redis_context if tls is not None else None
                 clients = [*unix, *redis, *clustered, *sentinel]
 
                 def admit() -> None:
-                    for sock in clients if self.state != "draining" else ():
+                    for sock in (*clients, *plain) if self.state != "draining" else ():
                         frontend.add_listener(
-                            sock, None if sock in unix else context, sock in clustered, sock in sentinel
+                            sock, None if sock in (*unix, *plain) else context, sock in clustered, sock in sentinel
                         )
 
                 if self._rebuild.closed:

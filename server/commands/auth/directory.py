@@ -17,7 +17,7 @@ from everwrite.server.commands.auth.passwords import digest_of
 from everwrite.server.commands.auth.policy import Policy
 from everwrite.server.commands.auth.rules import DEFAULT, OPEN_DEFAULT, User
 
-__all__ = ["NAME", "NO_PASSWORD", "PREFIX", "Directory", "decode_user", "encode_user", "stored_users"]
+__all__ = ["CERTIFICATE", "NAME", "NO_PASSWORD", "PREFIX", "Directory", "decode_user", "encode_user", "stored_users"]
 
 logger = logging.getLogger("everwrite.audit")
 
@@ -28,6 +28,8 @@ REREAD_USERS: Final = 256
 NAME: Final = re.compile(rb"[^\s\0]{1,256}")
 # The credential of a login that needed no password.
 NO_PASSWORD: Final = b""
+# The credential of a login by TLS certificate. No digest has its length.
+CERTIFICATE: Final = b"certificate"
 _RECORDS: Final = msgspec.msgpack.Decoder(User | tuple[User])
 _HISTORIES: Final = msgspec.msgpack.Decoder(History)
 
@@ -136,12 +138,18 @@ class Directory:
             system_set(self._store, b"%s%s\0%012x" % (HISTORY_PREFIX, name, store_id), history)
         return None
 
+    def certified(self, names: Iterable[bytes]) -> bytes | None:
+        """The first enabled user among the names of a verified certificate."""
+        return next((name for name in names if self.is_valid(name, CERTIFICATE)), None)
+
     def is_valid(self, name: bytes, credential: bytes) -> bool:
         """Whether a login with this credential, a password's digest or stored form, still holds."""
         user = self.users.get(name)
         if user is None or not user.enabled:
             return False
-        return user.nopass or credential in user.passwords or (name == DEFAULT and credential in self.local_digests)
+        if user.nopass or credential == CERTIFICATE:
+            return True
+        return credential in user.passwords or (name == DEFAULT and credential in self.local_digests)
 
     def _reread(self, names: Iterable[bytes]) -> None:
         records = {name: _record(self._store, name) for name in names}

@@ -470,7 +470,7 @@ cdef bint _scan_request(Call* call, ScanRequest* request) noexcept nogil:
         elif is_word(call.args[i], b"TALLY"):
             request.tallies = True
             i -= 1
-        elif i + 1 < call.count and is_word(call.args[i], b"KEYED") and call.database == 0:
+        elif i + 1 < call.count and is_word(call.args[i], b"KEYED"):
             request.prefix = slice_of(call.args[i + 1].data, min(call.args[i + 1].size, <size_t>KEY_BYTES_MAX + 1))
             request.keyed = True
         elif i + 1 < call.count and is_word(call.args[i], b"AFTER") and request.keyed:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 import trio
 
@@ -36,7 +36,10 @@ class ClientTls:
     def __init__(self, settings: Tls, close_handshakes: Callable[[float], object]) -> None:
         self._settings, self._close_handshakes = settings, close_handshakes
         self.requires_certificate = settings.ca is not None and settings.client_certificates != "optional"
+        self.names_users = settings.client_user is not None
         self._used = self._signature()
+        # Each gets a Redis client whose handshake is complete, and the `user_names` of its certificate.
+        self.certificate_watchers: list[Callable[[Any, list[bytes]], object]] = []
         self._refused: Signature | None = None
         self._logged: Signature | None = None
         self._redis, self._http, self.expires = self._load()
@@ -48,6 +51,14 @@ class ClientTls:
     def http_context(self) -> ssl.SSLContext:
         """The context for a new HTTP connection. It admits probes without a certificate: `Guard` refuses the rest."""
         return self._http
+
+    def user_names(self, certificate: Mapping[str, Any] | None) -> list[bytes]:
+        """The users that a verified certificate may stand for under `tls.client_user`."""
+        if not (certificate and self._settings.client_user):
+            return []
+        if self._settings.client_user == "uri":
+            return [name.encode() for kind, name in certificate.get("subjectAltName", ()) if kind == "URI"]
+        return [name.encode() for part in certificate["subject"] for kind, name in part if kind == "commonName"][:1]
 
     async def run(self) -> None:
         """Reload changed files and close overdue handshakes, until cancelled."""
@@ -73,8 +84,14 @@ class ClientTls:
         self._used = signature
         logger.info("tls: %s was reloaded [event=tls_reloaded]", self._settings.cert)
 
+    def _announce(self, client: object, certificate: Mapping[str, Any] | None) -> None:
+        for watcher in self.certificate_watchers:
+            watcher(client, self.user_names(certificate))
+
     def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, int | None]:
         redis, http = self._context(), self._context()
+        if self._settings.client_user:  # tls.pxd calls it
+            vars(redis)["on_certificate"] = self._announce
         if self.requires_certificate:
             redis.verify_mode = ssl.CERT_REQUIRED
         try:

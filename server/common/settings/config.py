@@ -570,6 +570,13 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password:
         yield from _wrong_kafka(config, config.kafka)
     if config.tls is not None and config.tls.ca is None and config.tls.client_certificates is not None:
         yield "tls.client_certificates", "client certificates cannot be verified without tls.ca"
+    if config.tls is not None and config.tls.ca is None and config.tls.client_user is not None:
+        yield "tls.client_user", "client certificates cannot be verified without tls.ca"
+    if config.tls is not None and config.tls.plain_port:
+        if taken := ports.get(config.tls.plain_port):
+            yield "tls.plain_port", f"{config.tls.plain_port} is also {taken}: each listener needs a port of its own"
+        if config.client_handoff:
+            yield "tls.plain_port", "client_handoff would send its clients to a TLS port: turn one of them off"
     if config.peers and config.certs is None:
         text = "peer connections require mutual TLS: set certs.ca, certs.cert and certs.key"
         yield "peers", text + " (`everwrite certs` makes them)"

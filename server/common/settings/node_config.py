@@ -115,6 +115,14 @@ class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Literal["required", "optional"] | None,
         msgspec.Meta(description="Whether clients must show a certificate; with `tls.ca` they must by default."),
     ] = None
+    client_user: Annotated[
+        Literal["cn", "uri"] | None,
+        msgspec.Meta(description="Log a client in as the user that its certificate names by common name or URI."),
+    ] = None
+    plain_port: Annotated[
+        int,
+        msgspec.Meta(ge=0, le=65535, description="Further port for Redis clients, without TLS; 0: none."),
+    ] = 0
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

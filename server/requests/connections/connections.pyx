@@ -333,8 +333,13 @@ cdef class Connections:
         self.traffic.connections_received += 1
         self.enlist(c)
         self.connected += 1
-        if port.tls != NULL and tls_start(c, port.tls) < 0:
-            self.drop(c)
+        if port.tls != NULL:
+            with gil:
+                try:
+                    if tls_start(c, port.tls, self.client_of(c)) < 0:
+                        self.drop(c)
+                except MemoryError:     # unhandled, it would leave the connection in plaintext
+                    self.drop(c)
 
     cdef void make_ready(self, Connection* c) noexcept nogil:
         """Go on with what a connection has buffered, without waiting for its socket."""

@@ -13,7 +13,8 @@ cdef inline bint uses_tls(const Connection* c) noexcept nogil:
     return c.socket.source.kind == SourceKind.SOURCE_TLS_CLIENT
 
 # Expect a handshake on a new connection. `provider` is a callable that returns an SSLContext. -1: failed.
-cdef int tls_start(Connection* c, void* provider) noexcept with gil
+# If that has an `on_certificate`, it gets `client` and the peer's certificate before the first command.
+cdef int tls_start(Connection* c, void* provider, object client) noexcept
 # As connection_send and connection_receive; `size` must exceed a record's 16 KiB.
 cdef int tls_send(Connection* c) noexcept with gil
 cdef int64_t tls_receive(Connection* c, void* data, size_t size) noexcept nogil

@@ -46,8 +46,11 @@ cdef class _Session:
     cdef Py_ssize_t offset
     cdef size_t covered                 # bytes of the connection's output that are encrypted but not sent
     cdef bint greeted
+    cdef object client
+    cdef object on_certificate          # None once it was called
 
-    def __cinit__(self, context):
+    def __cinit__(self, context, client):
+        self.client, self.on_certificate = client, getattr(context, "on_certificate", None)
         self.tls = TlsSession(context, server_side=True)
         self.ciphertext = b""
 
@@ -90,6 +93,9 @@ cdef class _Session:
             return -1
         self.greeted = True
         cdef bytes plaintext = self.tls.decrypt(PyMemoryView_FromMemory(data, count, PyBUF_READ))
+        if self.on_certificate is not None and self.tls.established:
+            on_certificate, self.on_certificate = self.on_certificate, None
+            on_certificate(self.client, self.tls.getpeercert())
         if self.tls.error is not None:
             logger.debug("TLS with %s failed: %s [event=tls_failed]", (<bytes>c.socket.peer).decode(), self.tls.error)
         if <size_t>len(plaintext) > size or self.tls.output_bytes() > CONTROL_BYTES_MAX:
@@ -108,9 +114,9 @@ cdef class _Session:
         return self.flush(descriptor)
 
 
-cdef int tls_start(Connection* c, void* provider) noexcept with gil:
+cdef int tls_start(Connection* c, void* provider, object client) noexcept:
     try:
-        sessions[c.socket.source.descriptor] = _Session((<object>provider)())
+        sessions[c.socket.source.descriptor] = _Session((<object>provider)(), client)
     except Exception:   # unhandled, it would return 0 and leave the connection in plaintext
         logger.exception("cannot start TLS for a client [event=tls_failed]")
         return -1

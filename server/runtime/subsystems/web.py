@@ -223,7 +223,7 @@ class Web:
             shedding_low(admitted(app, gate, config.request_timeout_ms / 1000), shedding),
             self.access,
             Origins(host_names(config), loopback=is_loopback(config.host)),
-            requires_certificate=tls is not None and tls.requires_certificate,
+            tls=tls,
             first_settings=regions.first_settings,
             bootstrap=failover.loading,
         )

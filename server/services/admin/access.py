@@ -14,7 +14,7 @@ import trio
 
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.commands.auth.audit import Audit
-from everwrite.server.commands.auth.directory import NO_PASSWORD, Directory
+from everwrite.server.commands.auth.directory import CERTIFICATE, NO_PASSWORD, Directory
 from everwrite.server.commands.auth.logins import Logins, TooManyLogins
 from everwrite.server.commands.auth.passwords import SALT_BYTES, read_password_file
 from everwrite.server.commands.auth.rules import DEFAULT, User
@@ -131,6 +131,11 @@ class Access:
         self.directory.refresh_user(name)
         credential = self.logins.recall(name, password)
         return self.later(client, verify) if credential is None else accept(credential)
+
+    def log_in_by_certificate(self, client: Client, names: list[bytes]) -> None:
+        """Authenticate a new connection as the first of these users. Without one, it needs AUTH as others do."""
+        if (name := self.directory.certified(names)) is not None:
+            client.user, client.credential, client.anonymous = b"" if name == DEFAULT else name, CERTIFICATE, False
 
     def log_out(self, client: Client) -> None:
         """Make a connection anonymous again, as RESET does."""

@@ -12,7 +12,7 @@ from urllib.parse import unquote_to_bytes
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from everwrite.server.commands.auth.directory import NO_PASSWORD
+from everwrite.server.commands.auth.directory import CERTIFICATE, NO_PASSWORD
 from everwrite.server.commands.auth.logins import TooManyLogins
 from everwrite.server.commands.auth.policy import denial_text
 from everwrite.server.commands.auth.rules import DEFAULT
@@ -24,6 +24,7 @@ from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.transport.adapter import CERTIFIED_KEY
 
 if TYPE_CHECKING:
+    from everwrite.server.common.settings.client_tls import ClientTls
     from everwrite.server.control.database_moves.first_settings import FirstSettings
     from everwrite.server.control.region_health.loading_gate import LoadingGate
     from everwrite.server.services.admin.access import Access
@@ -140,7 +141,7 @@ def _unauthorized(message: str, headers: Mapping[str, str] | None = None) -> Res
 class Guard:
     """ASGI middleware that passes a request to `app` only if its origin and its user are allowed to make it.
 
-    With `requires_certificate`, only the probes are served to a client without a verified TLS certificate. While
+    If `tls` requires certificates, only the probes are served to a client without a verified TLS certificate. While
     `loading` gives a reason, that holds for every client. Requests for keys wait for `first_settings` and `bootstrap`.
     """
 
@@ -150,13 +151,13 @@ class Guard:
         access: Access,
         origins: Origins,
         *,
-        requires_certificate: bool = False,
+        tls: ClientTls | None = None,
         first_settings: FirstSettings | None = None,
         bootstrap: LoadingGate | None = None,
     ) -> None:
         self.loading = ""
         self.first_settings, self.bootstrap = first_settings, bootstrap
-        self._requires_certificate = requires_certificate
+        self._tls, self._requires_certificate = tls, tls is not None and tls.requires_certificate
         self._app, self._access, self._origins = app, access, origins
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -198,8 +199,10 @@ class Guard:
             return error_response(403, "certificate_required", "a TLS client certificate is required")
         client = "{}:{}".format(*scope.get("client") or ("unknown", 0))
         user, password = self._credentials(headers.get(b"authorization", b""))
+        if password is None and (certified := self._certified(scope)):
+            user, scope[CREDENTIAL_KEY] = certified, CERTIFICATE
         # Without a password, credentials that name no user are meant for something else, such as a proxy.
-        if anonymous and (password is None or user not in access.directory.users):
+        elif anonymous and (password is None or user not in access.directory.users):
             user, scope[CREDENTIAL_KEY] = DEFAULT, NO_PASSWORD
         elif password is None:
             return _unauthorized("authentication is required: use Basic or Bearer")
@@ -222,6 +225,9 @@ class Guard:
             access.audit.acted(user, client, b"%s %s" % (method.encode(), scope["raw_path"]))
         return None
 
+    def _certified(self, scope: Scope) -> bytes | None:
+        return self._tls and self._access.directory.certified(self._tls.user_names(scope.get(CERTIFIED_KEY)))
+
     def user_of(self, method: str, headers: Mapping[bytes, bytes], *, certified: bool) -> bytes | None:
         """For the fast path: the user of a request whose origin, certificate and password pass without waiting.
 
@@ -232,6 +238,8 @@ class Guard:
         if self._origins.refusal(headers, method, anonymous=anonymous, probe=False):
             return None
         if self.loading or (self._requires_certificate and not certified):
+            return None
+        if certified and self._tls is not None and self._tls.names_users and b"authorization" not in headers:
             return None
         if self.first_settings is not None and self.first_settings.holds:
             return None

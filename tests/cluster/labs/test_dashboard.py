@@ -160,6 +160,13 @@ def test_conflicts_of_each_type_are_readable_and_restored_in_any_database(tmp_pa
         eventually(lambda: (eu.type("c:stream"), eu.type("c:hash")) == (b"stream", b"string"))
         assert (us.lrange("c:list", 0, -1), us.zscore("c:zset", "m")) == ([b"a", b"b"], 1.5)
 
+        page.goto(address(lab) + "#keys")
+        page.get_by_label("Key or prefix").fill("c:l")
+        page.get_by_label("Database").fill("3")
+        press(page, "Search")
+        page.get_by_role("link", name="c:list").click()
+        expect(page.locator('#key-detail [data-region="us-east"] td code')).to_have_text(["a", "b"])
+
 
 def test_a_phone_shows_homes_first_and_whole_events_and_buttons_keep_the_focus(tmp_path):
     with running_lab(tmp_path) as lab, browser_page(viewport={"width": 360, "height": 740}) as page:

@@ -80,7 +80,7 @@ class Exchange:
             "headers": request.headers,
             "client": wire.client,
             "server": wire.local,
-            CERTIFIED_KEY: wire.certified,
+            CERTIFIED_KEY: wire.certificate,
             GONE_KEY: wire.gone,
         }
 

@@ -8,7 +8,7 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import trio
 
@@ -36,7 +36,7 @@ class Wire:
     Attributes:
         descriptor: Of the socket, or None.
         ended: The client has closed its side, or the connection has failed.
-        certified: The client has shown a verified TLS certificate.
+        certified: The client has shown a verified TLS `certificate`.
         unsent: What the socket has not taken of `write_now`; `write` sends it first.
     """
 
@@ -48,6 +48,7 @@ class Wire:
         self.tls: TlsSession | None = None
         self.ended = False
         self.certified = False
+        self.certificate: dict[str, Any] | None = None
         self.unsent = b""
         self._stream = stream
         self._limits, self._budget = limits, budget
@@ -64,7 +65,8 @@ class Wire:
         while not (tls.established or self.ended):
             await self.read()
             await self._send(tls.output())
-        self.certified = tls.established and bool(tls.getpeercert())
+        self.certificate = tls.getpeercert() if tls.established else None
+        self.certified = bool(self.certificate)
         return tls.established
 
     async def read(self) -> int:

@@ -226,6 +226,16 @@ def test_restoring_a_conflict_needs_the_right_to_write_its_key(secured):
             assert peer.ask("GET", "contested").split()[1] == value
 
 
+def test_keys_are_listed_in_the_databases_that_a_user_may_use(secured):
+    secured.set_user("third", "on >third-secret ~* +scan db=3")
+    with secured.connect("default") as peer:
+        peer.ask("SELECT", 3)
+        peer.ask("SET", "listed:1", "")
+    listing = json.loads(secured.http("GET", "/v1/keys?prefix=listed:&database=3", "third")[1])
+    assert listing == {"items": ["listed:1"], "cursor": None}
+    assert [secured.http("GET", f"/v1/keys{query}", "third")[0] for query in ("", "?database=2")] == [403, 403]
+
+
 @pytest.mark.soak
 def test_a_user_without_data_rights_sees_the_cluster_and_the_refusals(secured):
     secured.set_user("ops", "on >ops-secret +info")

@@ -17,6 +17,7 @@ from everwrite.server.common.settings.config import load
 from everwrite.server.common.settings.node_config import Tls
 from tests.server.commands.auth.conftest import running
 from tests.support import eventually
+from tests.support.ports import free_base
 from tests.support.serving import Peer, request
 
 HOST = "127.0.0.1"
@@ -206,3 +207,38 @@ def test_incomplete_settings_are_refused():
         load(flags={"tls.cert": "c"})
     with pytest.raises(ConfigError, match=r"without tls\.ca"):
         load(flags={"tls.cert": "c", "tls.key": "k", "tls.client_certificates": "required"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("field", ["cn", "uri"])
+def test_a_certificate_logs_in_as_its_user(tmp_path, field):
+    def of(name, issuer=AUTHORITY):
+        made = context()
+        issuer.issue_cert(f"spiffe://shop/{name}", common_name=name).configure_cert(made)
+        return made
+
+    name, plain = {"cn": "app", "uri": "spiffe://shop/app"}[field], free_base([0])
+    (tmp_path / "password").write_text("secret")
+    settings = issue(tmp_path, ca=tmp_path / "ca.pem", client_user=field, plain_port=plain)
+    with running(tmp_path, tls=settings, password_file=tmp_path / "password") as server, Peer(plain) as admin:
+        assert admin.ask("GET", "k").startswith(b"-NOAUTH")
+        admin.ask("AUTH", "secret")
+        assert admin.ask("ACL", "SETUSER", name, "on", "~app:*", "+@all") == b"+OK\r\n"
+        for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
+            certified = of("app")
+            certified.maximum_version = version
+            with connect(server, certified) as peer:
+                assert peer.ask("ACL", "WHOAMI") == b"$%d\r\n%s\r\n" % (len(name), name.encode())
+                assert peer.ask("GET", "other").startswith(b"-NOPERM")
+        assert [https(server, f"/v1/keys/{key}", of("app"))[0] for key in ("app:1", "other")] == [404, 403]
+        with connect(server, of("stranger")) as peer:
+            assert peer.ask("GET", "app:1").startswith(b"-NOAUTH")
+        assert https(server, "/v1/keys/app:1", of("stranger"))[0] == 401
+
+        with connect(server, of("app")) as peer:
+            admin.ask("ACL", "SETUSER", name, ">password")
+            assert peer.ask("SET", "app:1", 1) == b"+OK\r\n"
+            admin.ask("ACL", "SETUSER", name, "off")
+            assert rest(peer.sock) == b""
+        with connect(server, of("app")) as peer:
+            assert peer.ask("GET", "app:1").startswith(b"-NOAUTH")
