@@ -47,10 +47,12 @@ def _file_options[Command: Callable[..., Any]](command: Command) -> Command:
 
 @cluster.command()
 @_file_options
-def init(file: Path, directory: Path | None, output: str) -> None:
+@click.option("--renew", is_flag=True, help="Give every node a new key and certificate now.")
+def init(file: Path, directory: Path | None, output: str, renew: bool) -> None:
     """Write a bundle for each node of the cluster file FILE.
 
-    It also writes the files for Prometheus and Grafana, and with a table [kubernetes] a Helm chart.
+    It also writes the profile with which other commands find the cluster, the files for Prometheus and Grafana, and
+    with a table [kubernetes] a Helm chart.
 
     The first run generates the certificate authority and the password. Later runs keep them, update the bundles, and
     renew certificates that expire within 90 days.
@@ -60,17 +62,19 @@ def init(file: Path, directory: Path | None, output: str) -> None:
 
     parsed = parse_cluster(read_text(file), str(file))
     directory = directory or file.parent / parsed.name
-    _report(parsed, directory, _write(parsed, directory), output)
+    _report(parsed, directory, _write(parsed, directory, renew=renew), output)
 
 
-def _write(parsed: Cluster, directory: Path, new_region: str | None = None) -> list[Bundle]:
+def _write(parsed: Cluster, directory: Path, new_region: str | None = None, *, renew: bool = False) -> list[Bundle]:
     from everwrite.server.common.settings.bundles import write_bundles
+    from everwrite.server.tools.cmdline.support.profile import write_profile
     from everwrite.server.tools.deployment.kubernetes import write_chart
     from everwrite.server.tools.deployment.monitoring import write_monitoring
 
     if parsed.backup:
         _check_schedule(parsed.backup.schedule(), parsed.source)
-    bundles = write_bundles(parsed, directory, new_region=new_region)
+    bundles = write_bundles(parsed, directory, new_region=new_region, renew=renew)
+    write_profile(parsed, directory)
     write_monitoring(parsed, directory)
     if parsed.kubernetes:
         write_chart(parsed, directory)
@@ -230,8 +234,11 @@ def _replace_text(file: Path, text: str) -> None:
 
 def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str, plan: Any = None) -> None:
     from everwrite.server.common.settings.ordering import WITHOUT_WITNESS
+    from everwrite.server.tools.cmdline.support.profile import PROFILE_FILE, PROFILE_VARIABLE, remember
     from everwrite.server.tools.labs.view import columns
 
+    profile = directory / PROFILE_FILE
+    is_in_use = remember(profile)
     if output == "json":
         nodes = [bundle._asdict() for bundle in bundles]
         shown = {"cluster": parsed.name, "directory": directory, "nodes": nodes}
@@ -258,6 +265,12 @@ def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str
     if len(parsed.regions) == 2 and not parsed.witness:
         echo_line(WITHOUT_WITNESS)
     echo_line(f"{directory / 'monitoring'} has the files for Prometheus and Grafana.")
+    if is_in_use:
+        echo_line(f"Commands without --node now use this cluster, by its profile {profile}.")
+    else:
+        echo_line(
+            f"To use this cluster without --node: export {PROFILE_VARIABLE}={shlex.quote(str(profile.resolve()))}"
+        )
     echo_line(
         f"To log in, use {directory / 'password'}" + (f" and {directory / 'ca.pem'}." if parsed.client_tls else ".")
     )

@@ -13,7 +13,7 @@ import click
 
 from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.tools.cmdline.migrate import migrate
-from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, output_option
 from everwrite.util.quantities import plural
 
@@ -57,7 +57,7 @@ def change_options(command: Any) -> Any:
         click.option("--replace", "replaces", multiple=True, metavar=f"OLD={NODE}", help="Replace a node by another."),
         click.option("--remove", "removes", multiple=True, metavar="NAME", help="Remove a node."),
         click.option("--add", "adds", multiple=True, metavar=NODE, help="Add a node that runs with join = true."),
-        node_option,
+        local_node_option,
         output_option,
     ):
         command = option(command)
@@ -65,7 +65,7 @@ def change_options(command: Any) -> Any:
 
 
 @ring.command()
-@node_option
+@local_node_option
 @output_option
 def show(address: str, output: str) -> None:
     """Show nodes, partitions, leaders and rebalancing."""
@@ -104,7 +104,7 @@ def apply(address: str, output: str, wait: bool, **changes: Any) -> None:
     "--database", "databases", type=click.IntRange(0, 15), multiple=True, metavar="NUMBER", help="A Redis database."
 )
 @click.option("--bucket", "buckets", multiple=True, metavar="PREFIX", help="A key prefix.")
-@node_option
+@local_node_option
 @output_option
 def pin(address: str, output: str, databases: tuple[int, ...], buckets: tuple[str, ...]) -> None:
     """Keep databases or buckets on one replica set, online.

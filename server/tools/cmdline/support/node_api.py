@@ -72,7 +72,7 @@ class NodeAddress(click.types.StringParamType):
             self.fail(f"{shown!r} {error}{hint}", param, ctx)
         # The profile's password must reach no other host.
         with suppress(ConfigError):
-            if (profile := load_profile()) and any(node.address == address for node in profile.nodes):
+            if (profile := load_profile()) and address in (x.address.removeprefix("https://") for x in profile.nodes):
                 current_login().default_to(profile.password_file, profile.tls_ca)
         return self.tls_scheme + address if lower.startswith(self.tls_scheme) else address
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import click
 import msgspec
@@ -16,14 +16,17 @@ import msgspec
 from everwrite.errors import ConfigError
 from everwrite.server.common.util.versioned_json import decode_versioned
 
-__all__ = ["PROFILE_FILE", "PROFILE_VARIABLE", "Profile", "ProfileNode", "load_profile", "remember"]
+if TYPE_CHECKING:
+    from everwrite.server.common.settings.cluster_file import Cluster
+
+__all__ = ["PROFILE_FILE", "PROFILE_VARIABLE", "load_profile", "remember", "write_profile"]
 
 PROFILE_FILE: Final = "profile.json"
 PROFILE_VARIABLE: Final = "EVERWRITE_PROFILE"
 
 
 class ProfileNode(msgspec.Struct, frozen=True):
-    """A node, with the HOST:PORT of its HTTP port."""
+    """A node, with its HTTP port as `[https://]HOST:PORT`."""
 
     name: str
     region: str
@@ -38,6 +41,18 @@ class Profile(msgspec.Struct, frozen=True, omit_defaults=True):
     nodes: Annotated[list[ProfileNode], msgspec.Meta(min_length=1)]
     password_file: str
     tls_ca: str | None = None
+
+
+def write_profile(cluster: Cluster, directory: Path) -> None:
+    """Write the profile of a cluster directory. Raises `ConfigError`."""
+    from everwrite.server.common.settings.bundles import update_file
+
+    scheme = "https://" * cluster.client_tls
+    nodes = [ProfileNode(each.name, each.region, scheme + each.endpoint("http_port")) for each in cluster.members]
+    # The issuer of an operator's own certificate is the system's to trust, or is named by --tls-ca.
+    is_issuer = cluster.client_tls and not any("tls.cert" in each.settings for each in cluster.members)
+    profile = Profile(1, cluster.name, nodes, "password", "ca.pem" if is_issuer else None)
+    update_file(directory / PROFILE_FILE, msgspec.json.format(msgspec.json.encode(profile)) + b"\n")
 
 
 def _link() -> Path:
