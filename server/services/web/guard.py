@@ -226,7 +226,9 @@ class Guard:
         return None
 
     def _certified(self, scope: Scope) -> bytes | None:
-        return self._tls and self._access.directory.certified(self._tls.user_names(scope.get(CERTIFIED_KEY)))
+        if self._tls is None:
+            return None
+        return self._access.directory.certified(self._tls.user_names(scope.get(CERTIFIED_KEY)))
 
     def user_of(self, method: str, headers: Mapping[bytes, bytes], *, certified: bool) -> bytes | None:
         """For the fast path: the user of a request whose origin, certificate and password pass without waiting.

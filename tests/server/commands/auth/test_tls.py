@@ -10,6 +10,9 @@ import pytest
 import redis
 import trio
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.client_tls import ClientTls
@@ -212,9 +215,20 @@ def test_incomplete_settings_are_refused():
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["cn", "uri"])
 def test_a_certificate_logs_in_as_its_user(tmp_path, field):
-    def of(name, issuer=AUTHORITY):
+    def of(name):
+        """trustme issues no URIs, so its certificate is signed again with one."""
+        leaf = AUTHORITY.issue_cert("client.example", common_name=name)
+        old = x509.load_pem_x509_certificate(leaf.cert_chain_pems[0].bytes())
+        new = x509.CertificateBuilder(
+            old.issuer, old.subject, old.public_key(), 1, old.not_valid_before_utc, old.not_valid_after_utc
+        ).add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spiffe://shop/{name}")]), False)
+        for each in old.extensions:
+            if not isinstance(each.value, x509.SubjectAlternativeName):
+                new = new.add_extension(each.value, each.critical)
+        signed = new.sign(load_pem_private_key(AUTHORITY.private_key_pem.bytes(), None), SHA256())
+        (tmp_path / "client.pem").write_bytes(leaf.private_key_pem.bytes() + signed.public_bytes(Encoding.PEM))
         made = context()
-        issuer.issue_cert(f"spiffe://shop/{name}", common_name=name).configure_cert(made)
+        made.load_cert_chain(tmp_path / "client.pem")
         return made
 
     name, plain = {"cn": "app", "uri": "spiffe://shop/app"}[field], free_base([0])

@@ -107,6 +107,7 @@ def test_a_later_run_changes_only_what_the_file_changes(ew, monkeypatch):
         "us-0.toml",
         "us-1.toml",
         "eu-0.toml",
+        "profile.json",
         "prometheus.yml",
     }
     monkeypatch.setattr(bundles, "RENEW_BEFORE", bundles.RENEW_BEFORE * 100)
