@@ -220,15 +220,24 @@ def test_strong_reads_at_the_old_home_never_show_the_sealed_keys(nodes: list[Nod
         links.heal()
         assert [each.result()[-1] for each in (*firsts, session)] == [b"new"] * 3 + [None]
     a.wait_ready()
+    # Later tests list what is set aside on these nodes.
+    assert "deleted" in discard(b, 9)
 
 
 def test_an_automatic_failover_seals_a_home_that_was_cut_off(nodes: list[Node], links: Links) -> None:
     a, b, c = nodes
     replicated = filled(nodes, 3, failover="automatic")
+
+    def accounts() -> Any:
+        return json.loads(http_get(b.http_port, "/v1/regions/missed")[1])
+
+    earlier = [each["ended_ms"] for each in accounts()]
     links.cut(a.name, b.name)
     links.cut(a.name, c.name)
     write_late(a, 3)
-    eventually(lambda: home_at(b, 3) != "a", seconds=60, what="another region takes over")
+    eventually(lambda: "a" not in (home_at(b, 3), home_at(c, 3)), seconds=60, what="another region takes over")
+    # The lease can end before the region counts as unhealthy, which is when its missed writes start to count.
+    eventually(lambda: [each["ended_ms"] for each in accounts()] != earlier, seconds=60, what="b finds a unhealthy")
     assert reply_of(c, "DEL", "absent", database=3) == 0
     assert content_at(c, 3) == replicated
     assert reply_of(b, "INCRBY", "id", 10, database=3) == 13
@@ -238,7 +247,7 @@ def test_an_automatic_failover_seals_a_home_that_was_cut_off(nodes: list[Node], 
     eventually(lambda: all(content_at(node, 3) == moved_on for node in nodes), seconds=60)
 
     def missed() -> int:
-        return sum(each["writes"] for each in json.loads(http_get(b.http_port, "/v1/regions/missed")[1]))
+        return sum(each["writes"] for each in accounts())
 
     eventually(lambda: missed() >= 3, seconds=60, what="the late writes count as the RPO")
 
