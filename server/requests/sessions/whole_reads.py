@@ -6,6 +6,7 @@ keys from a node that has that log. It then runs here, so that it also sees this
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -35,12 +36,14 @@ class WholeReads:
 
     def begin(self) -> None:
         """States are being joined ahead of their log. No command may run between that and this call."""
-        self._checks_until = trio.current_time() + REPORT_SECONDS
+        self._checks_until = math.inf  # the replicator calls this, so the time is taken at the next read
         self._frontend.set_partial(True)
 
     def takes(self, words: Sequence[bytes]) -> bool:
         """Whether a command needs `settle`."""
-        if self._checks_until is not None and trio.current_time() >= self._checks_until:
+        if self._checks_until == math.inf:
+            self._checks_until = trio.current_time() + REPORT_SECONDS
+        elif self._checks_until is not None and trio.current_time() >= self._checks_until:
             self._checks_until = trio.current_time() + REPORT_SECONDS if self._is_partial() else None
             self._frontend.set_partial(self._checks_until is not None)
         return self._checks_until is not None and not is_write(words) and len(key_positions(words)) > 1

@@ -47,7 +47,7 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     assert outside.keys() == [b"global"]
     with pytest.raises(redis.ResponseError, match="stored only in"):
         outside.get(KEY)
-    with pytest.raises(redis.ResponseError, match="stored only in"):
+    with pytest.raises(redis.ResponseError, match="RESIDENCY"):
         outside.eval("return redis.call('SET', ARGV[1], 1)", 0, KEY)
     assert ", ".join(sorted([FIRST, SECOND])) in tool(lab, OUTSIDE, "ownership")
 
