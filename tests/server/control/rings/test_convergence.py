@@ -243,6 +243,11 @@ def test_a_region_is_drained_and_restored(
     node = FakeNode()
     node.regions.reason = reason
 
+    async def nothing_taken_over() -> dict[str, Any]:
+        return {"taken_regions": {}}
+
+    monkeypatch.setattr(node.inspector, "status", nothing_taken_over, raising=False)
+
     def call_node(_address: str, method: str, path: str, body: bytes = b"") -> Any:
         code, answer = call(node, method, path, body)
         if code >= 400:
