@@ -16,6 +16,7 @@ from everwrite.crdt.state cimport (
     head_deadline, head_decode, head_encode, head_row,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.crdt.ttl.lifetimes cimport remove_ttl_entries, reveal_string
 from everwrite.keys.delete_wins cimport has_yielding_rows, stamps_writes
 from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
 from everwrite.keys.generic cimport op_expire_at
@@ -239,10 +240,14 @@ cdef bytes _restricted(Keyspace keys, const Change* state, positions):
         vector_load(&kept, positions)
         part_next(&parts, &part)
         check(head_decode(head, part.value))
+        reveal_string(head)
         if not vector_covers(&kept, head.dot.origin, head.dot.timestamp):
             head.has_register, head.tombstone, head.value.size = False, False, 0
         head.has_expiry &= vector_covers(&kept, head.expiry_dot.origin, head.expiry_dot.timestamp)
-        head.replacement.dot.timestamp = head.deleted.timestamp = 0
+        for i in reversed(range(<int>head.record.count)):
+            if not vector_covers(&kept, head.record.entries[i].dot.origin, head.record.entries[i].dot.timestamp):
+                remove_ttl_entries(head, head.record.entries[i].dot)
+        head.replacement.dot.timestamp = head.deleted.timestamp = head.record.born = 0
         _reset_uncovered(head.rows, head.size, &kept)
         keys.delta.size = 0
         check(put_bytes(&keys.delta, state.body.data, state.body.size - state.parts.size))

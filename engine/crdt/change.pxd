@@ -37,7 +37,8 @@ cdef enum PartTag:
     PART_DECIMAL_COUNTER = 11  # a counter with a fraction; `part_next` reports it as PART_COUNTER
     PART_EDIT = 12             # writes the register: the value of the write `over`, with patches; only as first part
     PART_REPLACEMENT = 13      # the origin's updates of the key since `after` have replaced it
-    PART_LIFETIMES = 14        # a lifetime record, to be joined; see lifetimes.pxd
+    PART_OLD_LIFETIMES = 14    # of release 0.6; it is skipped
+    PART_LIFETIME = 15         # changes the TTL entries, and voids the parts 4 and 9; see ttl/lifetimes.pxd
     PART_BOUNDED_EXPIRY = 20   # `part_next` reports it as PART_EXPIRY, with a WriteCondition as its flags
 
 cdef enum RegisterFlag:
@@ -70,8 +71,8 @@ cdef struct Part:
     # Register, edit: the write that this one replaces; replacement: the newest that its writer had seen; deadline over:
     # which one; expiry with TTL_EVICTED: the TTL that it cuts short.
     Dot over
-    uint64_t after
-    Slice value                # of an edit: its patches
+    uint64_t after             # of a lifetime: the birth that it records
+    Slice value                # of an edit: its patches; of a lifetime: its entry
     int64_t total
     uint64_t fraction          # of the total, as in a Row
     int64_t deadline
@@ -91,7 +92,7 @@ cdef struct Patch:
 
 cdef inline bint part_builds_on(const Part* part) noexcept nogil:
     """Whether the part's dots are updates that a receiver has to hold before."""
-    return part.tag == PART_ELEMENT or part.tag == PART_CLEAR
+    return part.tag == PART_ELEMENT or part.tag == PART_CLEAR or part.tag == PART_LIFETIME
 
 
 # Inline, because a change is parsed several times on its way, and most callers need few fields.
@@ -181,4 +182,4 @@ cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) no
 cdef int put_floor_list(Buffer* into, const Row* rows, size_t size) noexcept nogil
 # The part that resets the live increments of an element.
 cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* element) noexcept nogil
-cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil
+cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background, uint64_t upto=*) noexcept nogil

@@ -1,15 +1,15 @@
 """Codec of changes. The format's page is docs/internals/formats/change.md."""
 
-from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint16_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head, Row,
-    context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
-    head_free, head_init, is_element_kind, row_live,
+    DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_HIDDEN, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head,
+    Row, TtlEntry, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode,
+    head_find, head_free, head_init, is_element_kind, row_live,
 )
-from everwrite.crdt.ttl.lifetimes cimport lifetimes_are_valid
+from everwrite.crdt.ttl.lifetimes cimport ADDS_ENTRY, LIFETIME_ACTIONS, get_ttl_entry
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64, put_slice, put_u8,
     put_u16, put_u64, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
@@ -122,7 +122,13 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         _counted(r, 16, &part.dots, &part.dot_count)
         if part.kind == 0 or part.kind & ~ELEMENT_KINDS:
             return Status.ERR_DECODE
-    elif part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_LIFETIMES:
+    elif part.tag == PartTag.PART_LIFETIME:
+        part.flags = get_u8(r)
+        part.after = get_varint(r)
+        part.value = get_slice(r)
+        _counted(r, 16, &part.dots, &part.dot_count)
+        r.failed |= part.flags > LIFETIME_ACTIONS
+    elif part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_OLD_LIFETIMES:
         part.value = get_slice(r)
     elif part.tag == PartTag.PART_ELEMENT_STATE:
         part.kind = get_u8(r)
@@ -160,7 +166,7 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
     cdef bint first = not (part_of_one and change.previous & <uint64_t>0xFFFFFFFF)
     cdef bint headless = not first
     if not full:
-        return _check_delta(&r)
+        return _check_delta(&r, change.dot)
     if part_of_one and not _part_fits(change):
         return Status.ERR_DECODE
     head_init(&head)
@@ -189,6 +195,8 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
             status = element_decode(&element, part.value)
             if not headless and head_find(&head, part.kind) == NULL:
                 status = Status.ERR_DECODE
+            if part.kind == KIND_HIDDEN:
+                part.kind = part.name.data[0]
             if not _rows_fit(part.kind, element.row_count):
                 status = Status.ERR_DECODE
             for i in range(element.size):
@@ -207,7 +215,7 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
     return status
 
 
-cdef int _check_delta(Reader* parts) noexcept nogil:
+cdef int _check_delta(Reader* parts, Dot dot) noexcept nogil:
     cdef Part part
     cdef bint first = True
     cdef int status
@@ -217,11 +225,20 @@ cdef int _check_delta(Reader* parts) noexcept nogil:
             return status
         if part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
             return Status.ERR_DECODE
-        if part.tag == PartTag.PART_LIFETIMES and not lifetimes_are_valid(part.value):
+        if part.tag == PartTag.PART_LIFETIME and part.flags & ADDS_ENTRY and not _entry_fits(part.value, dot):
+            return Status.ERR_DECODE
+        if part.tag == PartTag.PART_ELEMENT and part.kind == KIND_HIDDEN:
             return Status.ERR_DECODE
         if part.tag == PartTag.PART_EDIT and not (first and _patches_fit(reader_of(part.value))):
             return Status.ERR_DECODE
         first = False
+
+
+cdef bint _entry_fits(Slice stored, Dot dot) noexcept nogil:
+    cdef Reader r = reader_of(stored)
+    cdef TtlEntry entry
+    get_ttl_entry(&r, &entry, dot)
+    return not r.failed and reader_left(&r) == 0
 
 
 cdef bint _patches_fit(Reader r) noexcept nogil:
@@ -247,7 +264,7 @@ cdef Dot dot_at(const uint8_t* dots, size_t index) noexcept nogil:
 cdef void floor_at(const uint8_t* floors, size_t index, Row* row) noexcept nogil:
     cdef const uint8_t* at = floors + index * 24
     row.origin = load_u64(at)
-    row.context = row.seen = row.basis = 0
+    row.context = row.seen = row.basis = row.is_hidden = 0
     row.counter = 0
     row.total = 0
     row.floor = load_u64(at + 8)
@@ -375,8 +392,10 @@ cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* el
     )
 
 
-cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil:
-    """Remove, of the kinds in `mask`, every element write that the key's context covers, of rows and background."""
+cdef int put_clear(
+    Buffer* into, int mask, const Head* head, const Vector* background, uint64_t upto=UINT64_MAX
+) noexcept nogil:
+    """Remove, of the kinds in `mask`, every element write up to a timestamp that the key's context covers."""
     cdef ContextWalk walk
     cdef Dot dot
     cdef size_t count = 0
@@ -391,7 +410,7 @@ cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* backg
     failed |= put_varint(into, count)
     walk = context_walk(head, background)
     while context_next(&walk, &dot):
-        failed |= put_dot(into, dot)
+        failed |= put_dot(into, Dot(dot.origin, min(dot.timestamp, upto)))
     return failed
 
 

@@ -3,7 +3,6 @@
 from libc.stdint cimport SIZE_MAX, uint64_t
 from libc.string cimport memcmp
 
-from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_raise,
 )
@@ -15,11 +14,11 @@ from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, YIELD_MARK, Element, Head,
-    Row, element_decode, element_encode, element_free, element_init, element_key, head_deadline, head_decode,
-    head_encode, head_free, head_init, is_element_kind, put_entry_key, row_live,
+    KIND_ENDED, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, YIELD_MARK, Element, Head, Row,
+    element_decode, element_encode, element_free, element_init, element_key, head_decode, head_encode, head_free,
+    head_hides_writes, head_init, put_entry_key, register_deadline, row_live,
 )
-from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes, shows_missed_ttl
+from everwrite.crdt.ttl.lifetimes cimport collect_lifetime, find_ttl_entry
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport Collected, CompactionFilter
 from everwrite.storage.merge_iterator cimport (
@@ -55,6 +54,7 @@ cdef bint _is_redundant(const Head* head, const Row* row, const Vector* horizon)
         or not vector_covers(horizon, row.origin, max(row.context, row.seen))
         or (head.has_register and row.origin == head.dot.origin)
         or (head.has_expiry and row.origin == head.expiry_dot.origin)
+        or find_ttl_entry(head, row.origin) != NULL
         or (head.replacement.dot.timestamp and row.origin == head.replacement.dot.origin)
     )
 
@@ -215,15 +215,19 @@ cdef class Collector(CompactionFilter):
         cdef int status = Status.OK
         cdef Dot deleted = self.head.deleted
         cdef uint64_t updated = forgettable_update(&self.head, self.horizon) if self.forgotten is not None else 0
-        if self._is_settled():
-            changed = self._drop_totals(self.head.rows, self.head.size) != 0
+        # What a collection would drop decides these keys' TTL, and which of their writes are hidden.
+        if self.head.has_missed_ttl or head_hides_writes(&self.head):
+            return Collected.KEPT
+        if self._is_settled() and not (self.head.lifetime.is_late and self.head.lifetime.deadline):
+            changed = self.head.has_record and collect_lifetime(&self.head)
+            changed |= self._drop_totals(self.head.rows, self.head.size) != 0
             # A condition that fails for a live register holds once that is removed.
-            if self.head.has_expiry and head_deadline(&self.head) == 0 and not (
+            if self.head.has_expiry and register_deadline(&self.head) == 0 and not (
                 self.head.ttl_count and self.head.has_register and not self.head.tombstone
             ):
                 self.head.has_expiry = False
                 changed = True
-            if self.head.has_register and self.head.tombstone and not shows_missed_ttl(&self.head):
+            if self.head.has_register and self.head.tombstone:
                 self.head.has_register = self.head.tombstone = False
                 self.head.has_lost = False
                 changed = True
@@ -236,7 +240,7 @@ cdef class Collector(CompactionFilter):
             status = self._drop_kinds(key, cache)
         if status < 0:
             return status
-        changed |= status | self._drop_rows() | collect_lifetimes(&self.head, self.horizon)
+        changed |= status | self._drop_rows()
         if deleted.timestamp and vector_covers(self.horizon, deleted.origin, deleted.timestamp):
             # Every update that it defeats has arrived.
             self.head.deleted, changed = Dot(0, 0), True
@@ -244,7 +248,7 @@ cdef class Collector(CompactionFilter):
             self.forgotten.note(key, updated)
         if not (
             self.head.has_register or self.head.has_expiry or self.head.size or self.head.collection_count
-            or self.head.deleted.timestamp or self.head.has_lifetimes
+            or self.head.deleted.timestamp or self.head.has_record
         ):
             return Collected.DROPPED
         if not changed:
@@ -331,8 +335,8 @@ cdef class Collector(CompactionFilter):
         if key.size < 6:
             return Collected.KEPT
         size = load_u32_big(key.data + 1)
-        if size + 6 + sizeof(Dot) == key.size and _is_unjoined_kind(key.data[size + 5]):
-            return _look_at_ended_state(self, slice_of(key.data + 5, size), dot_at(key.data + size + 6, 0))
+        if size + 6 <= key.size and key.data[size + 5] == KIND_ENDED:
+            return Collected.DROPPED
         if size + 6 > key.size or not TRAITS[key.data[size + 5]].counters:
             return Collected.KEPT
         if element_decode(&self.element, merge_value(m)) < 0 or not _has_dead_totals(&self.element):
@@ -368,17 +372,6 @@ cdef class Collector(CompactionFilter):
                 self.settled = self._is_settled()
                 status = self._note_unsettled()
         return status if status < 0 else self.settled
-
-
-cdef inline bint _is_unjoined_kind(int kind) noexcept nogil:
-    return is_element_kind(kind) and not ELEMENT_KINDS >> kind & 1
-
-
-cdef int _look_at_ended_state(Collector self, Slice key, Dot end) noexcept nogil:
-    self._aim(key)
-    if self._is_spared(key) or not vector_covers(self.horizon, end.origin, end.timestamp):
-        return Collected.KEPT
-    return Collected.DROPPED
 
 
 cdef inline bint _has_dead_totals(const Element* element) noexcept nogil:

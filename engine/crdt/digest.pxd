@@ -25,6 +25,7 @@ from everwrite.crdt.state cimport (
     head_deadline,
     head_live_kinds,
     head_string_live,
+    head_ttl_dot,
     row_fraction,
     row_live,
 )
@@ -101,10 +102,10 @@ cdef inline void sum_subtract(Sum* into, Sum item) noexcept nogil:
 
 
 cdef inline Sum element_item(const Element* element, int kind, Slice name) noexcept nogil:
-    """What a live element adds to its head's sum; 0 when nothing of it is alive."""
+    """What a live element adds to its head's sum; 0 when nothing of it is alive, or it is hidden."""
     cdef DigestKey state
     cdef size_t i
-    if kind == KIND_ENDED or not element_live(element):
+    if kind >= KIND_ENDED or not element_live(element):
         return no_sum()
     state.first = hash64(name, <uint64_t>0x8bb84b93962eacc9 + <uint64_t>kind)
     state.second = hash64(name, <uint64_t>0x4b33a62ed433d4a3 + <uint64_t>kind)
@@ -145,15 +146,14 @@ cdef inline Sum head_item(const Head* head, DigestKey state) noexcept nogil:
     if collections:
         for j in range(head.collection_count):
             held = &head.collections[j]
-            if held.count:
+            if held.count and held.kind < KIND_ENDED:
                 # It decides which kind shows.
                 state = _absorb(state, TAG_KIND + held.kind * 256, held.newest.origin, held.newest.timestamp)
         state = _absorb(state, TAG_ELEMENTS, head.sum.low, head.sum.high)
-    if head.has_expiry:
-        deadline = head_deadline(head)
-        if deadline:
-            state = _absorb(state, TAG_DEADLINE, head.expiry_dot.origin, head.expiry_dot.timestamp)
-            state = _absorb(state, TAG_DEADLINE, <uint64_t>deadline, 0)
+    deadline = head_deadline(head)
+    if deadline:
+        state = _absorb(state, TAG_DEADLINE, head_ttl_dot(head).origin, head_ttl_dot(head).timestamp)
+        state = _absorb(state, TAG_DEADLINE, <uint64_t>deadline, 0)
     return _as_sum(state)
 
 

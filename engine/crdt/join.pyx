@@ -4,12 +4,12 @@ from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.ttl.lifetimes cimport add_ttl_write, join_lifetimes, newest_ttl_write
+from everwrite.crdt.release_0_6.ttl_writes cimport join_ttl_write, join_ttl_writes
 from everwrite.crdt.state cimport (
     Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, head_is_fold, rows_find,
     rows_insert,
 )
-from everwrite.crdt.ttl.ttl_writes cimport add_reset_context, join_ttl_write, join_ttl_writes
+from everwrite.crdt.ttl.lifetimes cimport join_lifetime
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
@@ -226,36 +226,13 @@ cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
     return Outcome.UNCHANGED
 
 
-cdef uint64_t _collected_reset(const Head* head, const Head* other) noexcept nogil:
-    """The timestamp of the newest reset of `head` if `other` has had it and has dropped its record; else 0."""
-    if not head.has_lifetimes:
-        return 0
-    cdef Dot reset = head.lifetimes.reset.dot
-    if other.has_lifetimes and dot_compare(other.lifetimes.reset.dot, reset) >= 0:
-        return 0
-    return reset.timestamp if _covers(other.rows, other.size, reset) else 0
-
-
-cdef int _join_records(Head* mine, const Head* theirs) noexcept nogil:
-    cdef uint64_t collected = max(_collected_reset(mine, theirs), _collected_reset(theirs, mine))
-    cdef int status = Status.OK
-    if theirs.has_lifetimes:
-        status = join_lifetimes(mine, theirs.lifetimes)
-    else:
-        add_ttl_write(mine.lifetimes, newest_ttl_write(theirs))
-    # An old state may lack the restart that had followed its delete, and must not bring back a TTL.
-    if status >= 0 and collected:
-        add_reset_context(&mine.lifetimes.unseen, Dot(0, collected))
-    return status
-
-
 cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     """All of a head but the element counts and the replacement, which are joined with the elements."""
     cdef int outcome = Outcome.UNCHANGED
     cdef Collection* held
     cdef int status
     cdef int i
-    if (mine.has_lifetimes or theirs.has_lifetimes) and (status := _join_records(mine, theirs)) < 0:
+    if (mine.has_record or theirs.has_record) and (status := join_lifetime(mine, theirs)) < 0:
         return status
     outcome |= _join_registers(mine, theirs)
     mine.overwritten = max(mine.overwritten, theirs.overwritten)

@@ -9,9 +9,9 @@ from libc.stdlib cimport calloc, free, malloc
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.state cimport Head, row_live
-from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, empty_slice, reader_of
+from everwrite.crdt.state cimport Head, head_ttl_dot, row_live
+from everwrite.crdt.ttl.lifetimes cimport newest_addition
+from everwrite.util.coding cimport Slice
 from everwrite.util.hashing cimport hash64
 
 cdef enum:
@@ -19,30 +19,18 @@ cdef enum:
     NOTE_NEIGHBOURS = 16
 
 
-cdef uint64_t _newest_addition(const Head* head) noexcept nogil:
-    cdef uint64_t newest = 0
-    cdef size_t i
-    cdef int j
-    for i in range(head.size):
-        newest = max(newest, head.rows[i].counter)
-    for j in range(head.collection_count):
-        newest = max(newest, head.collections[j].newest.timestamp)
-    return newest
-
-
 cdef uint64_t newest_client_update(const Head* head) noexcept nogil:
     # The node itself folds bit writes and removes expired fields, and the context includes that.
     cdef bint is_folded = head.has_register and not head.tombstone and head.rank != 0 and not head.yields
     cdef bint has_own_updates = is_folded
-    cdef uint64_t newest = _newest_addition(head)
+    cdef uint64_t newest = newest_addition(head)
     cdef size_t i
     cdef int j
     for j in range(head.collection_count):
         has_own_updates |= TRAITS[head.collections[j].kind].ttls
     if head.has_register and not is_folded:
         newest = max(newest, head.dot.timestamp)
-    if head.has_expiry:
-        newest = max(newest, head.expiry_dot.timestamp)
+    newest = max(newest, head_ttl_dot(head).timestamp)
     for i in range(0 if has_own_updates else head.size):
         newest = max(newest, head.rows[i].context)
     return newest
@@ -57,21 +45,17 @@ cdef bint _has_several_stores(const Vector* vector) noexcept nogil:
 
 
 cdef bint has_ended_by_expiry(const Head* head, uint64_t newest, const Vector* known) noexcept nogil:
-    # A delete repeats or replaces the TTL.
+    cdef size_t i
+    for i in range(head.record.count):
+        if head.record.entries[i].is_removal and head.record.entries[i].dot.timestamp >= newest:
+            return True
+    # The rest is about a TTL that was written as a register, which a delete repeats or replaces.
     if head.has_register and head.tombstone and head.dot.timestamp == newest:
         return False
     if not (head.has_expiry and head.deadline == 0 and head.expiry_dot.timestamp < newest):
         return False
-    # A client may as well have removed the last element of a collection that had lost its TTL. Only the lifetime
-    # record tells, which a store without peers does not write.
-    if head.collection_count == 0 or not _has_several_stores(known):
-        return True
-    cdef LifetimeEnd end
-    cdef Reader ends = reader_of(buffer_slice(&head.lifetimes.ends) if head.has_lifetimes else empty_slice())
-    while next_lifetime_end(&ends, &end):
-        if end.dot.timestamp >= newest:
-            return True
-    return False
+    # A client may as well have removed the last element of a collection that had lost its TTL.
+    return head.collection_count == 0 or not _has_several_stores(known)
 
 
 cdef bint _has_live_part(const Head* head) noexcept nogil:
@@ -90,7 +74,7 @@ cdef uint64_t forgettable_update(const Head* head, const Vector* known) noexcept
     if _has_live_part(head):
         return newest
     # A dead key may be collected in several steps. The first one has seen why it ended.
-    return 0 if newest == _newest_addition(head) or has_ended_by_expiry(head, newest, known) else newest
+    return 0 if newest == newest_addition(head) or has_ended_by_expiry(head, newest, known) else newest
 
 
 cdef ForgottenNote* _cell_for(ForgottenNote* notes, uint64_t key_hash) noexcept nogil:

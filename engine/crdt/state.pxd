@@ -49,8 +49,9 @@ cdef enum Kind:
     KIND_JSON = 14
     KIND_BITS = 15            # no type: bit writes of the string; see types/strings/bit_writes.pxd
     KIND_BLOOM = 16
-    KIND_ENDED = 17           # no type: large states of ended lifetimes; see keys/ttl/ended_states.pxd
-    KIND_LAST = 17
+    KIND_ENDED = 17           # no type: left by release 0.6, until a compaction
+    KIND_HIDDEN = 18          # no type: the elements of ended lifetimes; see keys/ttl/hidden_writes.pxd
+    KIND_LAST = 18
 
 cdef enum KindMask:
     # Bit k of an int stands for kind k.
@@ -62,7 +63,7 @@ cdef enum WriteCondition:
     IF_GREATER = 1
     IF_LESS = 2
     IF_FIRST = 3
-    # Of a key's TTL only; see ttl_writes.pxd.
+    # Of a key's TTL only; see release_0_6/ttl_writes.pxd.
     IF_SET = 4                # alone, or added to IF_LESS
     TTL_EVICTED = 8           # alone
 
@@ -76,8 +77,6 @@ cdef enum Limit:
     PACK_HEADER = 17          # bytes before the records of a pack
     RANK_LEVELS_MAX = 16
     TTL_WRITES_MAX = 32
-    UNSEEN_TTLS_MAX = 16
-    RESET_CONTEXT_MAX = 8
     LEVELS_CLEARED = 255      # in place of a collection's levels: it is being freed
     REGISTERS_BYTES = 48      # an element of a HyperLogLog: 64 registers of six bits
     SHOWN_BYTES = 40          # the text of a counter
@@ -105,6 +104,7 @@ cdef struct Row:
     uint64_t fraction
     uint64_t floor_fraction
     uint64_t basis          # of the origin's newest update; 0: that was not stamped. See keys/delete_wins.pxd.
+    bint is_hidden          # in a head: its increments lie before the cut (derived)
 
 
 cdef inline void reset_row(Row* row) noexcept nogil:
@@ -159,29 +159,41 @@ cdef struct TtlWrite:
     int condition           # a WriteCondition, or 0
 
 
-cdef struct UnseenTtls:
-    # The explicit writes of a TTL that no reset has seen; see ttl_writes.pxd.
-    int count
-    int context_count
-    uint64_t seen_upto      # the resets had seen every update up to this timestamp
-    Dot context[<int>Limit.RESET_CONTEXT_MAX]       # and each origin's up to these; sorted by dot
-    TtlWrite writes[<int>Limit.UNSEEN_TTLS_MAX]     # sorted by dot
+cdef struct TtlEntry:
+    # One write of a key's TTL; see ttl/lifetimes.pxd. Times are Unix ms, and the unsigned fields are timestamps.
+    Dot dot
+    int64_t until           # INT64_MAX: PERSIST. 0: it only starts a lifetime.
+    uint64_t since          # from when on its writer knew the key to be alive
+    uint64_t cut            # the writes before this had expired there
+    uint64_t basis          # its writer had seen the births of values up to this; after a later one it is stale
+    int64_t spare           # the longer deadline that it has replaced, or 0
+    bint ends_late_writes   # regions share a count, which must not outlive the TTL
+    bint is_evicted
+    bint is_removal         # of the expired key
+    bint follows_writes     # its writer had unstable writes of the key, which may survive a concurrent delete
 
 
-cdef struct Lifetimes:
-    # See lifetimes.pxd. A dot with timestamp 0 stands for none.
-    TtlWrite newest         # the newest explicit write of the TTL
-    TtlWrite dropped        # the newest one, SETs included, that a reset had seen
-    TtlWrite reset          # the newest delete or restart, and the expiry time that it has repeated
-    Dot reset_saw           # the newest explicit write or restart that this one had seen
-    Dot restart             # the newest update that has dropped the TTL of an empty or expired key
-    Dot deletion            # the newest delete
-    Dot repair              # the newest update that has given survivors their TTL back
-    Dot ended               # the newest explicit write whose lifetime has ended
-    Dot relied              # a client's update under the TTL of survivors
-    Dot settled             # one after a reset that had left none
-    Buffer ends             # each a `LifetimeEnd`, sorted by dot
-    UnseenTtls unseen
+cdef struct LifetimeRecord:
+    # Invariant: an origin has at most one entry. They are sorted by `since`, then by dot.
+    TtlEntry* entries
+    size_t count
+    size_t capacity
+    uint64_t born           # the newest SET, replacement or refill, which leaves older TTLs behind
+    uint64_t kept           # the newest write of the register that has kept the TTL
+
+
+cdef struct Lifetime:
+    # The last lifetime of a key, which is the one that shows. The fields are as in a `TtlEntry`.
+    int64_t deadline        # 0: none
+    Dot dot                 # of the entry that gives it
+    uint64_t since
+    uint64_t end            # writes from this timestamp on are late
+    uint64_t cut            # writes before it are hidden
+    uint64_t basis
+    int64_t spare
+    bint ends_late_writes
+    bint is_evicted
+    bint is_late            # late writes have started it
 
 
 cdef struct Head:
@@ -194,7 +206,14 @@ cdef struct Head:
     bint yields             # the register's write does; its tombstone keeps the rank
     uint64_t overwritten    # the timestamp of the newest SET or delete that does not yield; a fold forgets it
     Slice value             # borrowed from the bytes it was decoded from
+    bint hides_register     # it lies before the cut: it shows as a tombstone, and this is its value (derived)
+    Slice hidden_value
+    bint has_record
+    LifetimeRecord record
+    Lifetime lifetime       # (derived from the record)
+    # The TTL as a register, which is how releases up to 0.6 write it.
     bint has_expiry
+    bint has_missed_ttl     # see release_0_6/missed_ttls.pxd
     Dot expiry_dot
     int64_t deadline        # Unix ms; 0: no deadline
     # The writes from which these two are derived, oldest first; none if the newest is unconditional.
@@ -202,8 +221,6 @@ cdef struct Head:
     int ttl_count
     Replacement replacement  # the newest; no element has a write of another one
     Dot deleted             # the newest winning delete; timestamp 0: there is none
-    bint has_lifetimes
-    Lifetimes* lifetimes    # kept for the next head; NULL until one needs it
     bint has_lost
     Dot lost                # newest register write that lost to a concurrent one (diagnostics, local)
     int64_t field_deadline  # the earliest of the field TTLs, Unix ms; 0: there are none (derived, local)
@@ -261,12 +278,13 @@ cdef fixed_t decimal_sum(Slice base, const Row* rows, size_t size) noexcept nogi
 # Found or inserted; NULL when out of memory.
 cdef Collection* head_collection(Head* head, int kind) noexcept nogil
 cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expiry isn't looked at
-cdef int64_t head_missed_deadline(const Head* head) noexcept nogil   # see `lifetimes.ttl_missed_by_delete`
 cdef int head_reserve_ttls(Head* head) noexcept nogil            # OK, ERR_MEMORY
 
 
 cdef inline bint head_evicted(const Head* head) noexcept nogil:
     """Whether the expiry time is that of an eviction."""
+    if head.has_record:
+        return head.lifetime.is_evicted
     return head.ttl_count != 0 and head.ttls[0].condition == TTL_EVICTED and head.deadline == head.ttls[0].deadline
 
 
@@ -296,7 +314,7 @@ cdef inline bint head_is_all_packed(const Head* head) noexcept nogil:
 # Every command asks these, mostly from other extensions, where a call would cost more than the answer.
 
 cdef inline bint row_live(const Row* row) noexcept nogil:
-    return row.counter > row.floor
+    return row.counter > row.floor and not row.is_hidden
 
 
 cdef inline const Row* rows_find(const Row* rows, size_t size, uint64_t origin) noexcept nogil:
@@ -328,13 +346,13 @@ cdef inline uint64_t head_count(const Head* head, int kind) noexcept nogil:
 
 
 cdef inline int head_live_kinds(const Head* head) noexcept nogil:
-    """A mask, without the string."""
+    """A mask, without the string and the hidden elements."""
     cdef int mask = 0
     cdef int i
     for i in range(head.collection_count):
         if head.collections[i].count:
             mask |= 1 << head.collections[i].kind
-    return mask
+    return mask & ~(1 << Kind.KIND_HIDDEN)
 
 
 cdef inline bint head_string_live(const Head* head) noexcept nogil:
@@ -347,14 +365,46 @@ cdef inline bint head_string_live(const Head* head) noexcept nogil:
     return head_count(head, Kind.KIND_BITS) != 0
 
 
+cdef inline bint head_hides_writes(const Head* head) noexcept nogil:
+    cdef size_t i
+    if head.lifetime.cut == 0:
+        return False
+    for i in range(head.size):
+        if head.rows[i].is_hidden:
+            return True
+    return head.hides_register or head_count(head, Kind.KIND_HIDDEN) != 0
+
+
+cdef inline int64_t register_deadline(const Head* head) noexcept nogil:
+    """The expiry time of a TTL that was written as a register; 0: none, or a newer SET has cleared it."""
+    if head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0 and not head.has_missed_ttl:
+        return 0
+    return head.deadline if head.has_expiry else 0
+
+
 cdef inline int64_t head_deadline(const Head* head) noexcept nogil:
     """The effective expiry time; 0: none."""
-    if not head.has_expiry:
-        return 0
-    # A newer SET has cleared the TTL. Updates that survive a delete keep it.
-    if head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0:
-        return head_missed_deadline(head) if head.has_lifetimes else 0
-    return head.deadline
+    if head.has_record:
+        return head.lifetime.deadline
+    return register_deadline(head) if head.has_expiry else 0
+
+
+cdef inline Dot head_ttl_dot(const Head* head) noexcept nogil:
+    """The update that has set or removed the TTL; timestamp 0: there is none."""
+    if head.has_record:
+        return head.lifetime.dot
+    return head.expiry_dot if head.has_expiry else Dot(0, 0)
+
+
+cdef inline int64_t head_hidden_deadline(const Head* head) noexcept nogil:
+    """When the hidden writes have expired; 0 if there are none."""
+    return <int64_t>((head.lifetime.cut - 1) >> 16) + 1 if head_hides_writes(head) else 0
+
+
+cdef inline int64_t head_partial_deadline(const Head* head) noexcept nogil:
+    """The earliest expiry time of a part of the key, under which it is indexed too; 0: none."""
+    cdef int64_t hidden = head_hidden_deadline(head)
+    return hidden if hidden and not 0 < head.field_deadline < hidden else head.field_deadline
 
 
 cdef inline bint head_expired(const Head* head, int64_t now_ms) noexcept nogil:

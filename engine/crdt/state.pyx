@@ -9,9 +9,8 @@ from libc.string cimport memmove, memset
 
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.ttl.lifetimes cimport (
-    head_lifetimes, lifetimes_decode, lifetimes_encode, lifetimes_free, ttl_missed_by_delete,
-)
+from everwrite.crdt.release_0_6.missed_ttls cimport read_missed_ttl
+from everwrite.crdt.ttl.lifetimes cimport lifetime_decode, lifetime_encode, resolve_lifetime
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice, put_u8, put_u64,
     put_varint, reader_left, reader_of, slice_of,
@@ -34,6 +33,9 @@ cdef enum HeadFlag:
     HAS_DELETED = 128
     HAS_RANKS = 128        # of a collection's kind
     IS_PACKED = 64         # likewise
+    # The head has no flag left, so these stand in place of the number of collections, which then follows the record.
+    OLD_RECORD_FOLLOWS = 0
+    RECORD_FOLLOWS = 255
 
 cdef enum RankFlag:
     # In the top bits of a stored rank.
@@ -230,9 +232,7 @@ cdef void head_free(Head* head) noexcept nogil:
     free(head.rows)
     free(head.collections)
     free(head.ttls)
-    if head.lifetimes != NULL:
-        lifetimes_free(head.lifetimes)
-        free(head.lifetimes)
+    free(head.record.entries)
     memset(head, 0, sizeof(Head))
 
 
@@ -241,9 +241,9 @@ cdef void head_clear(Head* head) noexcept nogil:
     cdef size_t capacity = head.capacity
     cdef Collection* collections = head.collections
     cdef TtlWrite* ttls = head.ttls
-    cdef Lifetimes* lifetimes = head.lifetimes
+    cdef LifetimeRecord record = head.record
     memset(head, 0, sizeof(Head))
-    head.lifetimes = lifetimes
+    head.record.entries, head.record.capacity = record.entries, record.capacity
     head.collections = collections
     head.ttls = ttls
     head.rows = rows
@@ -321,9 +321,8 @@ cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
     cdef int previous = 0
     cdef int flags
     cdef int i, status
-    if count == 0:
-        # The head has no flag left, so a lifetime record takes the place of a list that cannot be empty.
-        status = lifetimes_decode(head.lifetimes, get_slice(r)) if head_lifetimes(head) != NULL else Status.ERR_MEMORY
+    if count == OLD_RECORD_FOLLOWS or count == RECORD_FOLLOWS:
+        status = lifetime_decode(head, r) if count else read_missed_ttl(head, get_slice(r))
         count = get_u8(r)
         if status < 0 or count == 0:
             return status
@@ -360,7 +359,7 @@ cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
 
 
 cdef int _encode_collections(const Head* head, Buffer* into) noexcept nogil:
-    cdef int failed = (put_u8(into, 0) or lifetimes_encode(head.lifetimes, into)) if head.has_lifetimes else 0
+    cdef int failed = (put_u8(into, RECORD_FOLLOWS) or lifetime_encode(head, into)) if head.has_record else 0
     cdef const Collection* held
     cdef int i, packed
     failed |= put_u8(into, <uint8_t>head.collection_count)
@@ -468,18 +467,22 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
     if r.failed:
         return Status.ERR_DECODE
     head.value = get_bytes(&r, reader_left(&r))
+    if head.record.count or head.record.born or head.record.kept:
+        resolve_lifetime(head)
     return Status.OK
 
 
 cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
     cdef uint8_t flags = 0
+    cdef bint tombstone = head.tombstone and not head.hides_register
+    cdef Slice value = head.hidden_value if head.hides_register else head.value
     cdef uint64_t rank_flags = RANK_FOLD if head.rank and head.overwritten else 0
     cdef int failed
     if head.yields:
-        rank_flags = RANK_TOMBSTONE if head.tombstone else RANK_YIELDS
+        rank_flags = RANK_TOMBSTONE if tombstone else RANK_YIELDS
     if head.has_register:
         flags |= HeadFlag.IS_RANKED if head.rank else HeadFlag.HAS_REGISTER
-        if head.tombstone:
+        if tombstone:
             flags |= HeadFlag.IS_TOMBSTONE
     if head.has_expiry:
         flags |= HeadFlag.HAS_EXPIRY
@@ -489,7 +492,7 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         flags |= HeadFlag.HAS_REPLACEMENT
     if head.deleted.timestamp:
         flags |= HeadFlag.HAS_DELETED
-    if head.collection_count or head.has_lifetimes:
+    if head.collection_count or head.has_record:
         flags |= HeadFlag.HAS_COLLECTIONS
     if not (
         head.has_register
@@ -510,7 +513,7 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         if rank_flags:
             failed |= put_varint(into, head.overwritten)
     if head.has_expiry:
-        failed |= _put_dot(into, head.expiry_dot)
+        failed |= _put_dot(into, head.dot if head.has_missed_ttl else head.expiry_dot)
         failed |= _encode_ttls(head, into) if head.ttl_count else put_u64(into, <uint64_t>head.deadline)
     if head.has_lost:
         failed |= _put_dot(into, head.lost)
@@ -522,9 +525,13 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         failed |= _encode_collections(head, into)
     if flags & HeadFlag.HAS_ROWS:
         failed |= _encode_rows(head.rows, head.size, True, into)
-    if head.has_register and not head.tombstone:
-        failed |= put_bytes(into, head.value.data, head.value.size)
+    if head.has_register and not tombstone:
+        failed |= put_bytes(into, value.data, value.size)
     return Status.ERR_MEMORY if failed else Status.OK
+
+
+cdef inline bint _names_type(int kind) noexcept nogil:
+    return kind != Kind.KIND_FIELD_TTL and kind != Kind.KIND_HIDDEN
 
 
 cdef int head_kind(const Head* head) noexcept nogil:
@@ -539,7 +546,7 @@ cdef int head_kind(const Head* head) noexcept nogil:
         return Kind.KIND_STRING if head_string_live(head) else Kind.KIND_NONE
     if head.collection_count == 1 and not head_string_live(head):
         kind = head.collections[0].kind
-        return kind if head.collections[0].count and kind != Kind.KIND_FIELD_TTL else Kind.KIND_NONE
+        return kind if head.collections[0].count and _names_type(kind) else Kind.KIND_NONE
     if rows_sum(head.rows, head.size, &sum, &best):
         kind = Kind.KIND_STRING
     if head.has_register and not head.tombstone:
@@ -547,16 +554,12 @@ cdef int head_kind(const Head* head) noexcept nogil:
         if dot_compare(head.dot, best) > 0:
             best = head.dot
     for i in range(head.collection_count):
-        if head.collections[i].kind == Kind.KIND_FIELD_TTL:
+        if not _names_type(head.collections[i].kind):
             continue
         if head.collections[i].count and dot_compare(head.collections[i].newest, best) > 0:
             best = head.collections[i].newest
             kind = head.collections[i].kind
     return Kind.KIND_STRING if kind == Kind.KIND_BITS else kind
-
-
-cdef int64_t head_missed_deadline(const Head* head) noexcept nogil:
-    return ttl_missed_by_delete(head).deadline
 
 
 # ---- elements ----

@@ -7,8 +7,8 @@ from zlib import crc32
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
-    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE,
-    STAMP_YIELDS, Change, Part, is_edit, is_eviction, part_next,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD,
+    REGISTER_TOMBSTONE, STAMP_YIELDS, Change, Part, is_edit, is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
@@ -21,9 +21,10 @@ from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
     KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, SPACE_USER, Element, Head, element_live, head_count,
-    head_deadline, head_kind, head_live_kinds, head_string_live, show_element,
+    head_deadline, head_kind, head_live_kinds, head_string_live, head_ttl_dot, show_element,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
+from everwrite.crdt.ttl.lifetimes cimport DROPS_HIDDEN, newest_addition
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport is_defeated
@@ -113,7 +114,11 @@ cdef class Page:
         ):
             self._note_preview()
             return self._emit_whole(kind)
-        _read_effects(change, &does)
+        if _read_effects(change, &does) == DROPS_HIDDEN:
+            return 0
+        if _merges_lifetimes(head):
+            self._note_preview()
+            return self._emit_whole(kind)
         named = _first_kind(does.written_kinds or does.named_kinds)
         is_restated = head.has_register and self._is_later(head.dot)  # by a later SET, delete or replacement
         has_own_elements = TRAITS[kind].listed and not self.full_state
@@ -149,7 +154,7 @@ cdef class Page:
         elif not does.sets_ttl:
             return 0
         elif not TRAITS[kind].computed:  # these read as 0 while they are expired
-            if not (gone or self._is_later(head.expiry_dot) or self._string_changes_later()):
+            if not (gone or self._is_later(head_ttl_dot(head)) or self._string_changes_later()):
                 does.deadline = head_deadline(head)
             elif self.previewed_upto:
                 return 0
@@ -425,7 +430,19 @@ cdef uint64_t _preview_limit(Page page, int kind) except? 0:
     return max(page.floor, page.previewed_upto)
 
 
+cdef bint _merges_lifetimes(const Head* head) noexcept:
+    """Whether concurrent lifetimes have met in the key, so that a change may have hidden or revealed other writes."""
+    cdef size_t i
+    if head.has_register and not head.tombstone and newest_addition(head) < head.dot.timestamp:
+        return False    # a SET is all that shows
+    for i in range(head.record.count if head.record.count > 1 else 0):
+        if head.record.entries[i].cut:
+            return True
+    return head.lifetime.is_late or (head.record.count > 1 and head.lifetime.cut != 0)
+
+
 cdef int _read_effects(const Change* change, Effects* does) except -1:
+    """Returns DROPS_HIDDEN if the change only does that, and else 0."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     memset(does, 0, sizeof(Effects))
@@ -437,6 +454,8 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
         elif part.tag == PART_REGISTER or part.tag == PART_FLOORS:
             does.resets = True
             does.removed_kinds |= 1 << KIND_STRING
+        elif part.tag == PART_LIFETIME and part.flags == DROPS_HIDDEN:
+            return DROPS_HIDDEN
         elif part.tag == PART_CLEAR:
             does.resets = True
             does.removed_kinds |= part.kind & TYPE_KINDS

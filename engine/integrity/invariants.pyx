@@ -18,7 +18,7 @@ from everwrite.crdt.state cimport (
     SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER, SPACE_RANK, SPACE_SYSTEM, SPACE_USER, Collection,
     Element, Head, Tally, collection_key, element_decode, element_free, element_init, element_key, element_live,
     encoded_element_live, head_count, head_deadline, head_decode, head_find, head_free, head_init, head_is_cleared,
-    head_kind, is_element_kind,
+    head_kind, head_partial_deadline, is_element_kind,
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed, ttl_deadline
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_LAST, FRAME_PURGE
@@ -274,9 +274,9 @@ cdef class _Census:
         if key.data[0] == SPACE_USER and head_kind(&self.head):
             self.keys += 1
             self.deadlines += head_deadline(&self.head) != 0
+        self.deadlines += key.data[0] == SPACE_USER and head_partial_deadline(&self.head) != 0
         if key.data[0] == SPACE_USER and head_find(&self.head, KIND_FIELD_TTL) != NULL:
             self.field_ttls += head_count(&self.head, KIND_FIELD_TTL)
-            self.deadlines += self.head.field_deadline != 0
             if self.head.field_deadline != (
                 0 if head_is_cleared(&self.head, KIND_FIELD_TTL) else first_indexed(self.store.keyspace.lsm, name, 0)
             ):
@@ -486,7 +486,7 @@ cdef class _Census:
             deadline = (deadline << 8) | key.data[i]
         name = slice_of(key.data + 9, key.size - 9)
         status = self.store.keyspace.load(SPACE_USER, name)
-        if status == 1 and deadline and self.store.keyspace.head.field_deadline == deadline:
+        if status == 1 and deadline and head_partial_deadline(&self.store.keyspace.head) == deadline:
             # The key's own TTL may share the entry.
             self.indexed_deadlines += 1
             if head_deadline(&self.store.keyspace.head) != deadline:

@@ -10,7 +10,7 @@ from everwrite.crdt.collector cimport put_owner
 from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, no_sum
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_SYSTEM, SPACE_USER, Head, Sum, collection_key,
-    head_deadline, head_decode, head_free, head_init, head_is_cleared, head_kind, put_expiry_key,
+    head_deadline, head_decode, head_free, head_init, head_is_cleared, head_kind, head_partial_deadline, put_expiry_key,
 )
 from everwrite.fs.files cimport Files
 from everwrite.keys.keyspace cimport Keyspace
@@ -307,7 +307,8 @@ cdef int _keep_head(LostKeyFilter kept, Slice entry) noexcept nogil:
     cdef Buffer* name = &kept.slimmed
     cdef int i, kind, status
     _count_head(kept, entry, 1)
-    status = _keep_expiry(kept, key, head_deadline(&kept.head)) or _keep_expiry(kept, key, kept.head.field_deadline)
+    status = _keep_expiry(kept, key, head_deadline(&kept.head))
+    status = status or _keep_expiry(kept, key, head_partial_deadline(&kept.head))
     for i in range(kept.head.collection_count):
         kind = kept.head.collections[i].kind
         if status == Status.OK and head_is_cleared(&kept.head, kind):

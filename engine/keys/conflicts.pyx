@@ -15,7 +15,7 @@ from everwrite.crdt.join cimport Seen
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.state cimport (
     KIND_BITS, KIND_BOUNDED, KIND_LAST, KIND_SET, KIND_STRING, SPACE_USER, Head, head_context, head_count,
-    head_deadline, head_find, head_kind, head_string_live, rows_sum, wide_t,
+    head_deadline, head_find, head_kind, head_string_live, head_ttl_dot, rows_sum, wide_t,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds
@@ -215,7 +215,7 @@ cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) no
     cdef int status = Status.OK
     cdef int kind
     notes.moved = (
-        notes.wanted and head.has_expiry and dot_compare(head.expiry_dot, over) > 0
+        notes.wanted and dot_compare(head_ttl_dot(head), over) > 0
         and (deadline == 0 or deadline > now_ms)
     )
     if not notes.moved:

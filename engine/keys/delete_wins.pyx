@@ -9,11 +9,12 @@ from everwrite.crdt.change cimport (
     dot_at, is_eviction, part_next, put_dot, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
+from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, KIND_BITS, SPACE_USER, YIELD_MARK, Head, Replacement, Row, head_context, head_expired, head_find,
     head_is_fold, head_kind, head_row, reset_row, rows_find,
 )
-from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes
+from everwrite.crdt.ttl.lifetimes cimport remove_ttl_entries
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
@@ -112,6 +113,16 @@ cdef int _effects_of(const Change* change) noexcept nogil:
     return 0
 
 
+cdef bint _has_had_ttl(const Head* head) noexcept nogil:
+    cdef size_t i
+    for i in range(head.record.count):
+        if head.record.entries[i].until or head.record.entries[i].is_removal:
+            return True
+    # The delete of a text replaces its TTL entries by a birth.
+    cdef bint is_deleted = head.tombstone and dot_compare(head.dot, head.replacement.dot) != 0
+    return head.has_expiry or (is_deleted and head.record.born != 0 and head.record.count == 0)
+
+
 cdef bint _may_meet_late_release(Keyspace keys) noexcept nogil:
     """Whether the absent key may be a lock whose earlier holder's DEL has yet to arrive.
 
@@ -119,7 +130,7 @@ cdef bint _may_meet_late_release(Keyspace keys) noexcept nogil:
     """
     cdef const Head* head = &keys.head
     cdef size_t i
-    if not head.has_expiry or (head.has_register and not (head.tombstone or head.yields)):
+    if not _has_had_ttl(head) or (head.has_register and not (head.tombstone or head.yields)):
         return False
     if keys.atomic and head.yields and head.tombstone and head.dot.origin == keys.own_origin:
         if head.dot.timestamp > keys.counts.timestamp:
@@ -191,6 +202,7 @@ cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint jo
         head.dot, head.rank, head.yields, head.overwritten, head.value.size = Dot(0, 0), 0, False, 0, 0
     if head.replacement.dot.origin == row.origin:
         head.replacement.dot = Dot(0, 0)
+    remove_ttl_entries(head, Dot(row.origin, UINT64_MAX))
     return status or prune_ttl_writes(head, Dot(row.origin, UINT64_MAX)) or _defeat_updates(keys, head, row)
 
 
@@ -225,7 +237,7 @@ cdef int _raise_deleted(Keyspace keys, Head* head, Dot deleted, bint journals) n
     for i in range(head.size):
         if head.rows[i].basis and head.deleted.timestamp <= head.rows[i].basis & ~YIELD_MARK < deleted.timestamp:
             status = status or _defeat_origin(keys, head, &head.rows[i], deleted, journals)
-    head.deleted, head.has_lifetimes = deleted, False
+    head.deleted = deleted
     return status
 
 

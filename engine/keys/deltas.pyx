@@ -14,7 +14,7 @@ from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, IF_SET, TTL_EVICTED, Kind, Row, TtlWrite, element_has_increments, head_context, head_deadline,
-    head_evicted, head_expired, head_live_kinds, head_string_live, row_live, rows_find,
+    head_live_kinds, head_string_live, head_ttl_dot, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -28,7 +28,7 @@ from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.preloading cimport preload_merge
-from everwrite.keys.ttl.lifetime_writes cimport record_creation, record_delete, record_restart, record_update
+from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content, put_lifetime
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.siblings cimport shows_siblings
 from everwrite.util.coding cimport (
@@ -77,7 +77,9 @@ cdef int _begin_update(Keyspace keys, bint wins) noexcept nogil:
 
 cdef int delta_end(Keyspace keys) noexcept nogil:
     cdef Change change
-    cdef int status = Status.OK
+    cdef int status = put_lifetime(keys)
+    if status < 0:
+        return status
     if keys.yields or has_yielding_rows(&keys.head) or has_shared_sketch(keys):
         if status := stamp_yielding(keys, False):
             return status
@@ -206,7 +208,7 @@ cdef int put_resets(Keyspace keys, bint wins=False) noexcept nogil:
 cdef int _put_lifetime_floor(Keyspace keys) noexcept nogil:
     """Record in the state that the expired key's lifetime has ended: a floor at the update that set its TTL.
 
-    The floor resets no increment that the removal does not. unrecorded_conflicts.pyx reads it.
+    The floor resets no increment that the removal does not. Only release 0.6 reads it.
     """
     cdef Dot ttl = keys.head.expiry_dot
     cdef const Row* row = rows_find(keys.head.rows, keys.head.size, ttl.origin)
@@ -236,14 +238,15 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     cdef int status = Status.OK
     cdef bint anew = keep != Kind.KIND_NONE
     cdef bint over = keys.absent and head_deadline(&keys.head) != 0
+    # A document is created whole, as by SET, which wins over a renewal.
+    if anew and not TRAITS[keep].nested and hides_expired_content(keys):
+        return put_deadline_over(&keys.delta, head_ttl_dot(&keys.head)) or put_expiry(&keys.delta, 0)
     if keys.expired:
         keep = Kind.KIND_NONE
     if over:
         # Before the removals, so that who has given the key a newer deadline knows what they are for.
-        status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
-        if keys.expired and head_evicted(&keys.head):
-            status |= put_seen(&keys.delta, NULL, 0)    # the mark of an eviction: no extension restores the content
-        if keys.expired:
+        status = put_deadline_over(&keys.delta, head_ttl_dot(&keys.head))
+        if keys.expired and not (keys.writes_lifetimes or keys.head.has_record):
             status |= _put_lifetime_floor(keys)
     if TRAITS[keep].type_kind != Kind.KIND_STRING and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
@@ -258,11 +261,6 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
         # A key that is written anew must not inherit a deadline of what stood there before. Who only removes it
         # leaves the newer one that others may have given it.
         status = put_expiry(&keys.delta, 0)
-    # A stable removal is concurrent with nothing.
-    if over and status == Status.OK and (anew or keys.expired or not head_expired(&keys.head, keys.clock.now_ms())):
-        status = record_restart(keys)
-    elif (keys.head.has_register or keys.head.has_lifetimes) and status == Status.OK:
-        status = record_creation(keys) if keys.absent else record_update(keys)
     return status
 
 
@@ -279,6 +277,9 @@ cdef int put_element(
 ) noexcept nogil:
     """One element part; with `removes`, it removes the observed dots of `element` and floors its counters."""
     cdef size_t i
+    # A maximum or a sketch that begins anew does not include the hidden one, which a renewal may bring back.
+    if keys.expired and TRAITS[kind].joined and not TRAITS[kind].replaced and hides_expired_content(keys):
+        removes = False
     if buffer_reserve(&keys.delta, ELEMENT_PART_BYTES_MAX + name.size + value.size) < 0:
         return Status.ERR_MEMORY
     cdef uint8_t* at = keys.delta.data + keys.delta.size
@@ -330,9 +331,6 @@ cdef int put_delete(Keyspace keys, bint wins) noexcept nogil:
     status = status or put_resets(keys, wins)
     if status == Status.OK and deadline:
         status = put_expiry(&keys.delta, deadline)
-    # Nothing can survive the delete of a plain string and rely on a TTL that the head no longer shows.
-    if status == Status.OK and not wins and (keys.head.has_lifetimes or takes_updates(keys)):
-        status = record_delete(keys, deadline)
     return status
 
 
@@ -340,13 +338,13 @@ cdef int _put_early_expiry(Keyspace keys) noexcept nogil:
     """Cut the TTL short under its own dots. That hides concurrent updates too, and loses to a concurrent PERSIST."""
     # Every clock is past this time.
     cdef int64_t deadline = max(keys.clock.now_ms() - <int64_t>keys.clock.max_drift_ms, <int64_t>1)
-    cdef TtlWrite first = TtlWrite(keys.head.expiry_dot, 0, 0)
+    cdef TtlWrite first = TtlWrite(head_ttl_dot(&keys.head), 0, 0)
     if keys.head.ttl_count > 1:
         first = keys.head.ttls[<int>(keys.head.ttls[0].deadline == 0)]
     if first.condition == TTL_EVICTED:
         deadline = min(deadline, first.deadline)
     cdef int status = put_bounded_expiry(&keys.delta, deadline, TTL_EVICTED) or put_dot(&keys.delta, first.dot)
-    if dot_compare(first.dot, keys.head.expiry_dot) == 0:
+    if dot_compare(first.dot, head_ttl_dot(&keys.head)) == 0:
         return status
     # The newest write has a condition, so a PERSIST before it still counts.
     status = status or put_bounded_expiry(&keys.delta, deadline, TTL_EVICTED | IF_SET)
@@ -369,7 +367,7 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
     elif status == Status.OK:
         if head_deadline(&keys.head) and not takes_updates(keys):
             # No concurrent update can need this TTL, and it would keep the tombstone until its time.
-            status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
+            status = put_deadline_over(&keys.delta, head_ttl_dot(&keys.head))
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register_end(&keys.delta, &keys.head)
         status = status or put_resets(keys)
@@ -405,7 +403,8 @@ cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) n
 cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil:
     if row != NULL and (row.counter or row.floor):
         return keys.absent or not row_live(row)
-    return begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
+    # A total of this origin may be hidden.
+    return keys.head.lifetime.cut != 0 or begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
 
 
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil:

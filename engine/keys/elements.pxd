@@ -31,6 +31,7 @@ cdef int cover_elements(Keyspace keys) noexcept nogil
 cdef int kind_content(Keyspace keys, int kind, size_t limit, Buffer* into) noexcept nogil
 cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil  # the loaded key, whole
 
+# With NULL for `seen`, `their_element` replaces the loaded one.
 cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) noexcept nogil
 cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* parts) noexcept nogil
 

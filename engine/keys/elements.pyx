@@ -239,9 +239,15 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
     cdef int64_t size = (<DataType>data_type).footprint(&keys.element, name) if keys.sizes.wanted and live_before else 0
     cdef Tally tally = element_tally(kind, name, &keys.element)
-    cdef int status = (<DataType>data_type).before_join(keys, live_before, seen) if TRAITS[kind].indexed else 0
+    cdef Seen nothing = Seen(NULL, 0, NULL, 0, False, Dot(0, 0))
+    cdef int status = Status.OK
+    if TRAITS[kind].indexed:
+        status = (<DataType>data_type).before_join(keys, live_before, &nothing if seen == NULL else seen)
     keys.order.listed_before = live_before
-    status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
+    if seen == NULL:
+        keys.element, keys.their_element, status = keys.their_element, keys.element, status or CHANGED
+    else:
+        status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
     if status < 0:
         return status
     if status & CONFLICT and TRAITS[kind].type_kind != Kind.KIND_STRING:
@@ -253,7 +259,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         keys.element.size = 0
     if not (status & CHANGED or ended):
         return Status.OK
-    if keys.element.size > 1 and (<DataType>data_type).mark_losers(keys) < 0:
+    if keys.element.size > 1 and seen != NULL and (<DataType>data_type).mark_losers(keys) < 0:
         return Status.ERR_MEMORY
     live = element_live(&keys.element)
     # Storing the element may move its values.

@@ -11,7 +11,7 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, no_sum, register_item
 from everwrite.crdt.state cimport (
     ANEW_COUNTER_BYTES, KIND_BITS, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER,
-    PLAIN_TOMBSTONE, SPACE_USER, YIELD_MARK, Sum, head_count, head_decode, head_expired, head_is_plain,
+    PLAIN_TOMBSTONE, SPACE_USER, YIELD_MARK, Sum, head_count, head_deadline, head_decode, head_expired, head_is_plain,
     head_plain_value,
 )
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
@@ -93,7 +93,7 @@ cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only
         return 1
     if head_decode(&keys.head, stored) != Status.OK:
         return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
-    if keys.head.has_expiry and head_expired(&keys.head, keys.clock.now_ms()):
+    if head_deadline(&keys.head) and head_expired(&keys.head, keys.clock.now_ms()):
         return 0
     if keys.head.collection_count and (
         keys.head.field_deadline or head_count(&keys.head, KIND_BITS)

@@ -51,6 +51,8 @@ cdef bint clear_covers_context(Keyspace keys, int kind, const Seen* seen) noexce
     cdef Dot dot
     if keys.background() == &keys.nothing:
         return False    # the rows may not cover the elements
+    if not seen_covers(seen, head_find(&keys.head, kind).newest) and head_find(&keys.head, kind).newest.timestamp:
+        return False    # nor do they cover an earlier part of the same change
     while context_next(&walk, &dot):
         dot.timestamp = min(dot.timestamp, head_find(&keys.head, kind).newest.timestamp)
         if not seen_covers(seen, dot):

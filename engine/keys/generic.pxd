@@ -16,7 +16,7 @@ cdef int op_delete_unseen(Keyspace keys, Slice key) noexcept nogil
 # As op_delete, but every concurrent write survives it, whatever its timestamp. An expired key is removed, too.
 cdef int op_evict(Keyspace keys, Slice key) noexcept nogil
 # Unix ms; 1, or 0 no such key; a past deadline deletes. `bound`: the WriteCondition that the caller has checked.
-cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms, int bound=*) noexcept nogil
+cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms) noexcept nogil
 cdef int op_persist(Keyspace keys, Slice key) noexcept nogil  # 1 a deadline was removed, else 0
 # Unix ms; -1 without deadline, -2 no such key; errors are < -100 (Status - 100)
 cdef int64_t op_deadline(Keyspace keys, Slice key) noexcept nogil

@@ -2,15 +2,12 @@
 
 from libc.stdint cimport int64_t
 
-from everwrite.crdt.change cimport put_bounded_expiry, put_expiry
-from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport TtlWrite, head_deadline, head_kind
-from everwrite.crdt.ttl.ttl_writes cimport ttl_write_fits
+from everwrite.crdt.change cimport put_expiry
+from everwrite.crdt.state cimport head_deadline, head_hides_writes, head_kind
 from everwrite.types.strings.bit_writes cimport op_outlast_eviction
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_eviction, put_tombstone, reset_increments
 from everwrite.keys.fast_path cimport delete_quick
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport record_conditional_ttl
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
@@ -35,7 +32,7 @@ cdef int op_clear(Keyspace keys, Slice key) noexcept nogil:
 cdef int _delete(Keyspace keys, Slice key, bint may_win) noexcept nogil:
     cdef int status, kind = keys.begin(key)
     # Also if the key or all its fields have expired: another replica may have extended a TTL, and would bring it back.
-    if kind < 0 or not head_kind(&keys.head):
+    if kind < 0 or not (head_kind(&keys.head) or head_hides_writes(&keys.head)):
         return kind
     status = put_tombstone(keys, may_win)
     if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
@@ -57,21 +54,14 @@ cdef int op_evict(Keyspace keys, Slice key) noexcept nogil:
     return status if kind else min(status, 0)
 
 
-cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms, int bound=0) noexcept nogil:
+cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms) noexcept nogil:
     cdef int status
     if deadline_ms <= keys.clock.now_ms():
         return _delete(keys, key, True)
     status = keys.begin(key)
     if status <= 0:
         return status
-    status = delta_begin(keys)
-    cdef TtlWrite write = TtlWrite(Dot(keys.own_origin, keys.clock.last), deadline_ms, bound)
-    if bound and keys.is_shared(key) and ttl_write_fits(&keys.head, write):
-        status = status or put_bounded_expiry(&keys.delta, deadline_ms, bound)
-        status = status or record_conditional_ttl(keys, deadline_ms)
-    else:
-        status = status or put_expiry(&keys.delta, deadline_ms)
-    status = status or delta_end(keys)
+    status = delta_begin(keys) or put_expiry(&keys.delta, deadline_ms) or delta_end(keys)
     return status if status < 0 else 1
 
 

@@ -180,7 +180,7 @@ cdef class Keyspace:
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
     cdef bint writes_json_runs          # every replica can read them; see json_runs.pxd
-    cdef bint writes_lifetimes          # every replica can read them; see crdt/ttl/lifetimes.pxd
+    cdef bint writes_lifetimes          # every replica can read TTL entries; see crdt/ttl/lifetimes.pxd
     cdef size_t pack_bytes              # of the largest pack; 0: nothing is packed. See packing.pxd.
     cdef bint all_freed                 # it is known to have no work
     cdef Buffer increment_hints         # see increment_hints.pxd

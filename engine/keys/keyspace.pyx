@@ -13,8 +13,8 @@ from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    MAX_KEY, SPACE_USER, Head, Kind, element_free, element_init, head_clear, head_context, head_decode, head_expired,
-    head_free, head_init, head_is_cleared, head_kind, put_entry_key, show,
+    MAX_KEY, SPACE_USER, Head, Kind, element_free, element_init, head_clear, head_context, head_deadline, head_decode,
+    head_expired, head_free, head_init, head_is_cleared, head_kind, put_entry_key, show,
 )
 from everwrite.crdt.ttl.expired_fields cimport visible_kind
 from everwrite.crdt.write_ranges cimport WriteRanges
@@ -133,7 +133,7 @@ cdef class Keyspace:
         self.absent = True
         if status <= 0:
             return status
-        self.expired = self.head.has_expiry and head_expired(&self.head, self.clock.now_ms())
+        self.expired = head_deadline(&self.head) != 0 and head_expired(&self.head, self.clock.now_ms())
         status = Kind.KIND_NONE if self.expired else self.kind_of(self.loaded_key(), &self.head)
         self.absent = status == Kind.KIND_NONE
         return status

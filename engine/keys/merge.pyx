@@ -4,28 +4,28 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
-    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_HEAD, PART_LIFETIMES, PART_REGISTER, PART_REPLACEMENT, PART_SEEN,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_HEAD, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, PART_SEEN,
     REGISTER_EXPIRED, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_YIELDS, Change, Part, Patch, change_parse, dot_at,
     edit_base, floor_at, is_edit, is_eviction, part_builds_on, part_next, patch_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.databases cimport reserved_range_of
-from everwrite.crdt.digest cimport DigestKey, digest_key, head_item
+from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, no_sum
 from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
+from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Lifetimes, Replacement, Row, Sum,
-    TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
-    head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key, reset_row,
+    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, SPACE_USER, TTL_EVICTED, Collection, Head, Replacement, Row, Sum,
+    TtlEntry, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
+    head_decode, head_encode, head_evicted, head_find, head_kind, head_partial_deadline, head_row, head_write_dot,
+    put_expiry_key, reset_row,
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
-from everwrite.crdt.ttl.implied_ttls cimport record_implied_ttls
 from everwrite.crdt.ttl.lifetimes cimport (
-    add_ttl_write, collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
-    newest_ttl_write, no_ttl_write, start_lifetimes,
+    ADDS_ENTRY, BEGINS_VALUE, KEEPS_TTL, REPLACES_ENTRIES, add_ttl_entry, get_ttl_entry, remove_ttl_entries,
+    resolve_lifetime, reveal_string,
 )
-from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.conflicts cimport (
@@ -46,12 +46,11 @@ from everwrite.keys.packing cimport choose_packing, fill_pack, own_pack
 from everwrite.keys.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.sizes cimport describe_head
-from everwrite.keys.ttl.ended_states cimport follow_ends_apart, has_ends_apart, list_ends_apart
+from everwrite.keys.swept cimport is_sweep_offered
 from everwrite.keys.ttl.expired_tally cimport tally_head
+from everwrite.keys.ttl.hidden_writes cimport align_with_state, hide_writes, reveal_writes, split_named
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
-from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, reader_left, reader_of, slice_of, store_u64,
-)
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
@@ -61,23 +60,12 @@ cdef enum:
     # The parts of which the newest wins. Those of a defeated change must not displace a survivor.
     COMPETING_PARTS = (
         1 << PART_REGISTER | 1 << PART_EDIT | 1 << PART_EXPIRY | 1 << PART_DEADLINE_OVER | 1 << PART_REPLACEMENT
-        | 1 << PART_LIFETIMES
     )
     # Of one that has only yielded. Its register loses by its rank, and its TTL merges as any other.
     YIELDING_PARTS = 1 << PART_EDIT
-    LIFETIMES_MANIFEST_VERSION = 4
+    LIFETIMES_MANIFEST_VERSION = 5
     RECENT_KINDS_MANIFEST_VERSION = 4
     PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
-
-
-cdef struct DeltaTtls:
-    # What the lifetime record needs from the other parts of a delta.
-    TtlWrite held           # the head's newest explicit write before them
-    TtlWrite given
-    TtlWrite over           # the write whose TTL the delta ends
-    bint has_record
-    Dot implied             # the delta's dot, if it is a reset or a repair
-    int64_t implied_ms      # the expiry time that is then no explicit one; -1: any
 
 
 cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil:
@@ -115,7 +103,8 @@ cdef int _check_guards(Keyspace keys, const Change* change) noexcept nogil:
 
 cdef bint lacks_base(Keyspace keys, const Change* change) noexcept nogil:
     return is_edit(change) and not is_defeated(&keys.head, change) and (
-        not keys.head.has_register or keys.head.tombstone or dot_compare(keys.head.dot, edit_base(change)) != 0
+        not keys.head.has_register or (keys.head.tombstone and not keys.head.hides_register)
+        or dot_compare(keys.head.dot, edit_base(change)) != 0
     )
 
 
@@ -156,7 +145,7 @@ cdef int try_merge(Keyspace keys, const Change* change) noexcept nogil:
 
 
 cdef bint merge_may_read(Keyspace keys, const Change* change) noexcept nogil:
-    if keys.head.collection_count or (keys.head.has_lifetimes and has_ends_apart(&keys.head)):
+    if keys.head.collection_count:
         return True
     cdef Reader r = reader_of(change.parts)
     cdef Part part
@@ -170,40 +159,38 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     """state' = join(state, change), for the loaded key. An error leaves it half merged."""
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
-    cdef int64_t field_deadline_before = keys.head.field_deadline
+    cdef int64_t partial_before = head_partial_deadline(&keys.head)
     cdef int alive_before = kinds_alive(&keys.head)
     cdef bint known, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
     cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
     cdef uint64_t hinted_before = hinted_elements(keys), created = 0
     cdef Row* row
-    cdef Buffer ends_apart
+    cdef uint64_t cut = keys.head.lifetime.cut     # up to which its elements are hidden
     cdef size_t noted = keys.notes.taken.size
     cdef int status
-    buffer_init(&ends_apart)
     if keys.head.pack.kind and own_pack(keys) < 0:
         return Status.ERR_MEMORY
-    if keys.head.has_lifetimes and list_ends_apart(&keys.head, &ends_apart) < 0:
-        return Status.ERR_MEMORY
-    cdef Dot replaced_before = keys.head.replacement.dot
     keys.sizes.growth = keys.sizes.cleared = 0
     if deadline_before:
         tally_head(keys, -1)
+    cdef bint hid_elements = head_count(&keys.head, KIND_HIDDEN) != 0
+    if hid_elements:
+        sum_before = no_sum()   # voids the hint: revealed elements may have increments
+    _prepare_join(&keys.head)
     if change.flags & CHANGE_FULL_STATE:
-        status = _merge_full(keys, change)
+        status = _merge_full(keys, change, &cut)
     else:
-        status = (defeat_before_delta(keys, change) if change.stamp else Status.OK) or _merge_delta(keys, change)
+        status = _expose_to_delta(keys, change, &cut) if hid_elements else Status.OK
+        status = status or (defeat_before_delta(keys, change) if change.stamp else 0) or _merge_delta(keys, change)
     if status >= 0:
         status = defeat_after(keys, change)
     if status >= 0 and keys.head.ttl_count:
         status = prune_ttl_writes(&keys.head, Dot(0, 0))
-    if keys.head.has_lifetimes:
-        record_implied_ttls(&keys.head, change, &keys.theirs, replaced_before)
-        collect_lifetimes(&keys.head, keys.background())
+    if status >= 0 and (keys.head.has_record or keys.head.record.count or keys.head.record.born):
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
-    if ends_apart.size or (keys.head.has_lifetimes and has_ends_apart(&keys.head)):
-        status = status if status < 0 else follow_ends_apart(keys, change, buffer_slice(&ends_apart))
-        buffer_free(&ends_apart)
+        resolve_lifetime(&keys.head)
+        status = _follow_cut(keys, change, cut, hid_elements) if keys.head.collection_count else Status.OK
     if keys.head.collection_count and TRAITS[keys.head.collections[keys.head.collection_count - 1].kind].recent:
         keys.lsm.format_version = max(keys.lsm.format_version, <int>RECENT_KINDS_MANIFEST_VERSION)
     if change.stamp & STAMP_YIELDS or keys.head.yields or (change.flags and has_yielding_rows(&keys.head)):
@@ -237,14 +224,50 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         if deadline_before and kind_before and not evicted:
             _count_expired(keys, deadline_before)
     status = _find_field_deadline(keys) if keys.order.earliest_removed else Status.OK
-    if keys.head.has_expiry:
+    if head_deadline(&keys.head):
         tally_head(keys, 1)
     if not kind_before and change.dot.origin == keys.own_origin and not change.flags & CHANGE_FULL_STATE:
         created = change.dot.timestamp
     if status >= 0:
         status = _store_head(keys, kind_before, deadline_before, place, item, created)
-    if status >= 0 and keys.head.field_deadline != field_deadline_before and keys.key.data[0] == SPACE_USER:
-        status = _move_expiry(keys, field_deadline_before, keys.head.field_deadline, head_deadline(&keys.head), 0)
+    cdef int64_t partial = head_partial_deadline(&keys.head)
+    if status >= 0 and partial != partial_before and keys.key.data[0] == SPACE_USER:
+        status = _move_expiry(keys, partial_before, partial, head_deadline(&keys.head), 0)
+    return status
+
+
+cdef inline void _prepare_join(Head* head) noexcept nogil:
+    """Undo what decoding has derived."""
+    if head.lifetime.cut:
+        reveal_string(head)
+    if head.has_missed_ttl:
+        head.expiry_dot, head.has_missed_ttl = head.dot, False
+
+
+cdef int _expose_to_delta(Keyspace keys, const Change* change, uint64_t* cut) noexcept nogil:
+    """Reveal the hidden writes that a delta may remove or add to. Its writer may have seen them."""
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    while part_next(&r, &part) == 1:
+        if part.tag == PART_CLEAR or (part.tag == PART_ELEMENT and TRAITS[part.kind].rights):
+            cut[0] = 0
+            return reveal_writes(keys, 0)
+    return split_named(keys, change, 0, True)
+
+
+cdef int _follow_cut(Keyspace keys, const Change* change, uint64_t before, bint hid_elements) noexcept nogil:
+    """After a merge: hide exactly the writes before the key's cut. Those before `before` were hidden already."""
+    cdef uint64_t cut = keys.head.lifetime.cut
+    cdef bint is_state = change.flags & CHANGE_FULL_STATE
+    cdef int status = reveal_writes(keys, cut) if cut < before or is_state else Status.OK
+    if cut > before:
+        status = status or hide_writes(keys, cut)
+    elif cut and not is_state and (change.dot.timestamp < cut or hid_elements):
+        status = status or split_named(keys, change, cut, change.dot.timestamp >= cut)
+    if head_find(&keys.head, KIND_HIDDEN) != NULL and head_count(&keys.head, KIND_HIDDEN) == 0:
+        # Only floors can be left, which go back to their elements. The hidden kind is the last one.
+        status = status or reveal_writes(keys, cut)
+        keys.head.collection_count -= 1
     return status
 
 
@@ -280,8 +303,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef Written stood
     cdef Written came
     cdef const uint8_t* start
-    cdef bint own = change.dot.origin == keys.own_origin, first_element = True, ends_lifetime = False
-    cdef DeltaTtls ttls = DeltaTtls(newest_ttl_write(&keys.head), no_ttl_write(), no_ttl_write(), False, Dot(0, 0), 0)
+    cdef bint own = change.dot.origin == keys.own_origin, first_element = True
     cdef uint64_t overwritten = overwritten_at(&keys.head), rank = change.basis if change.stamp & STAMP_YIELDS else 0
     seen.rows = NULL
     seen.own = change.dot
@@ -289,8 +311,6 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     while True:
         start = r.at
         status = part_next(&r, &part)
-        if status == 0 and keys.head.has_lifetimes:
-            _record_explicit_ttl(keys.head.lifetimes, &ttls)
         if status == 0 and keys.notes.moved:
             return note_expired(&keys.notes, buffer_slice(&keys.key), keys.clock.now_ms(), &keys.head, change.dot)
         if status <= 0:
@@ -298,7 +318,6 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         seen.dots = part.dots
         seen.dot_count = part.dot_count
         seen.vector = part.tag == PART_CLEAR
-        ends_lifetime |= part.tag == PART_DEADLINE_OVER     # also if it is defeated, which depends on the order
         if is_defeated(&keys.head, change) and 1 << part.tag & (
             COMPETING_PARTS if change.basis < keys.head.deleted.timestamp else YIELDING_PARTS
         ):
@@ -323,7 +342,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                     status = _note_lost(keys, &stood, &came)
         elif part.tag == PART_COUNTER:
             row.origin = change.dot.origin
-            row.context = row.seen = row.basis = 0
+            row.context = row.seen = row.basis = row.is_hidden = 0
             row.counter = change.dot.timestamp
             row.total = part.total
             row.fraction = part.fraction
@@ -335,16 +354,13 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 status = join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, &row, 1)
                 if status < 0:
                     break
-        elif part.tag == PART_EXPIRY:
+        elif part.tag == PART_EXPIRY and not _has_lifetime_part(r):
             dot = part.over if part.flags & TTL_EVICTED else change.dot
             status = join_expiry(&keys.head, dot, part.deadline, part.flags)
-            ttls.given = TtlWrite(dot, part.deadline, part.flags)
-        elif part.tag == PART_LIFETIMES:
-            status = _delta_lifetimes(keys, part.value, &ttls)
+        elif part.tag == PART_LIFETIME:
+            status = _delta_lifetime(keys, change, &part, rank or change.dot.timestamp)
         elif part.tag == PART_SEEN:
             status = check_override_notice(keys, change, &part)
-            if ends_lifetime and part.dot_count == 0:
-                status = _mark_eviction(keys, change.dot)
             for i in range(part.dot_count):
                 dot = dot_at(part.dots, i)
                 held = head_row(&keys.head, dot.origin)
@@ -353,9 +369,10 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 held.seen = max(held.seen, dot.timestamp)
         elif part.tag == PART_DEADLINE_OVER:
             status = Status.OK if own else note_standing(&keys.notes, keys, part.over, keys.clock.now_ms())
-            if status >= 0:
+            if status >= 0 and not _has_lifetime_part(r):
                 status = join_expiry(&keys.head, part.over, 0)
-            ttls.over.dot = part.over
+        elif part.tag == PART_CLEAR and part.kind == 1 << KIND_HIDDEN:
+            status = _clear_hidden(keys, seen)
         elif part.tag == PART_CLEAR:
             status = clear_kinds(&keys.notes, keys, part.kind, &seen, keys.clock.now_ms(), change.dot)
         elif part.tag == PART_ELEMENT:
@@ -399,41 +416,43 @@ cdef int _fill_new_pack(Keyspace keys, const Change* change, const uint8_t* firs
     return min(count, 1)
 
 
-cdef int _delta_lifetimes(Keyspace keys, Slice stored, DeltaTtls* ttls) noexcept nogil:
-    cdef Lifetimes given
-    if not keys.head.has_lifetimes:
-        if head_lifetimes(&keys.head) == NULL:
+cdef int _clear_hidden(Keyspace keys, Seen seen) noexcept nogil:
+    """What its writer had hidden may show here. Unlike other clears it follows the change's writes, and spares them."""
+    seen.own = Dot(0, 0)
+    return sweep_kinds(keys, ELEMENT_KINDS, &seen, NULL)
+
+
+cdef bint _has_lifetime_part(Reader parts) noexcept nogil:
+    cdef Part part
+    while part_next(&parts, &part) == 1:
+        if part.tag == PART_LIFETIME:
+            return True
+    return False
+
+
+cdef int _delta_lifetime(Keyspace keys, const Change* change, const Part* part, uint64_t birth) noexcept nogil:
+    """`birth`: the timestamp with which the change competes. That of a yielding one is older than its dot."""
+    cdef Head* head = &keys.head
+    cdef Reader r = reader_of(part.value)
+    cdef TtlEntry entry
+    cdef size_t i
+    cdef Dot seen
+    head.record.born = max(head.record.born, part.after, birth if part.flags & BEGINS_VALUE else 0)
+    if part.flags & KEEPS_TTL:
+        head.record.kept = max(head.record.kept, birth)
+    if part.flags & (REPLACES_ENTRIES | ADDS_ENTRY):
+        remove_ttl_entries(head, change.dot)
+    for i in range(part.dot_count):
+        seen = dot_at(part.dots, i)
+        remove_ttl_entries(head, seen)
+        if head.has_expiry and dot_compare(head.expiry_dot, seen) == 0 and join_expiry(head, seen, 0) < 0:
             return Status.ERR_MEMORY
-        # A new record must not start from what the delta's other parts have written.
-        start_lifetimes(keys.head.lifetimes, ttls.held)
-    lifetimes_init(&given)
-    cdef int status = lifetimes_decode(&given, stored) or join_lifetimes(&keys.head, &given)
-    ttls.has_record = True
-    ttls.implied = given.repair if given.repair.timestamp else given.reset.dot
-    ttls.implied_ms = -1 if given.repair.timestamp else given.reset.deadline
-    lifetimes_free(&given)
-    return status
-
-
-cdef void _record_explicit_ttl(Lifetimes* record, const DeltaTtls* ttls) noexcept nogil:
-    if dot_compare(ttls.given.dot, ttls.implied) != 0 or 0 <= ttls.implied_ms != ttls.given.deadline:
-        add_ttl_write(record, ttls.given)
-    # A head that gets its record later shows this as a TTL of 0.
-    if not ttls.has_record:
-        add_ttl_write(record, ttls.over)
-
-
-cdef int _mark_eviction(Keyspace keys, Dot removal) noexcept nogil:
-    """Let the state show that an eviction has ended a lifetime, for unrecorded_conflicts.pyx.
-
-    The mark is the newest dot of an empty flag: every release joins that, and collects it once the key is settled.
-    """
-    cdef Collection* mark = head_collection(&keys.head, KIND_FLAG)
-    if mark == NULL:
-        return Status.ERR_MEMORY
-    if dot_compare(removal, mark.newest) > 0:
-        mark.newest = removal
-    return Status.OK
+    if not part.flags & ADDS_ENTRY or 0 < change.basis < head.deleted.timestamp:
+        return Status.OK
+    get_ttl_entry(&r, &entry, change.dot)
+    if part.flags & BEGINS_VALUE:
+        entry.basis = entry.since = birth
+    return add_ttl_entry(head, &entry)
 
 
 cdef Reader _prefetch_elements(Keyspace keys, Reader r) noexcept nogil:
@@ -496,7 +515,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
         status = element_add_dot(&keys.their_element, change.dot, part.value, yields)
     if part.flags & ELEMENT_TOTAL:
         row.origin = change.dot.origin
-        row.context = row.seen = row.basis = 0
+        row.context = row.seen = row.basis = row.is_hidden = 0
         row.counter = change.dot.timestamp
         row.total = part.total
         row.fraction = part.fraction
@@ -528,7 +547,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     return status
 
 
-cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
+cdef int _merge_full(Keyspace keys, const Change* change, uint64_t* cut) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     cdef Seen seen
@@ -543,7 +562,11 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     status = head_decode(&keys.theirs, part.value)
     if status < 0:
         return status
+    _prepare_join(&keys.theirs)
+    cut[0] = min(cut[0], keys.theirs.lifetime.cut)
     status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
+    if status == Status.OK and not is_sweep_offered():
+        status = align_with_state(keys)
     if status < 0:
         return status
     elements = slice_of(r.at, reader_left(&r))
@@ -605,7 +628,7 @@ cdef int _store_head(
     deadline = head_deadline(&keys.head)
     # Empty keys are indexed, too, so that their TTL is removed in the end. Release 0.1.0 left them out.
     if deadline != deadline_before or (deadline and kind and not kind_before):
-        return _move_expiry(keys, deadline_before, deadline, keys.head.field_deadline, created)
+        return _move_expiry(keys, deadline_before, deadline, head_partial_deadline(&keys.head), created)
     return Status.OK
 
 
@@ -621,7 +644,7 @@ cdef int _find_field_deadline(Keyspace keys) noexcept nogil:
 
 
 cdef int _move_expiry(Keyspace keys, int64_t before, int64_t after, int64_t other, uint64_t created) noexcept nogil:
-    """A key is indexed under its own expiry time and under its fields' earliest. Equal times share one entry."""
+    """A key is indexed under its own expiry time and under its parts' earliest. Equal times share one entry."""
     return index_expiry(keys, 0 if before == other else before, after, created)
 
 

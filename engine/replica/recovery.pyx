@@ -78,7 +78,8 @@ cdef object recover(
         version = manifests.VERSION_UNSPLIT
     keys.lsm = WatchedLsm(files, os.path.join(path, "tables"), format_version=version, **tables)
     keys.lsm.format_version = max(keys.lsm.format_version, version)
-    keys.writes_json_runs = keys.writes_lifetimes = version == manifests.VERSION
+    keys.writes_json_runs = version == manifests.VERSION
+    keys.writes_lifetimes = keys.writes_json_runs and not is_node   # a node follows its cluster version
     keys.pack_bytes = PACK_BYTES_MAX if pack_bytes is None else min(pack_bytes, PACK_BYTES_MAX)
     keys.lsm.dead_ranges.filter = Visibility(keys.lsm.dead_ranges.memory_max)
     checkpoint = flushed_checkpoint(keys)

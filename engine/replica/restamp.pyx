@@ -8,7 +8,7 @@ Thread safety: none. The store must have no background threads and no other user
 Invariant: nothing is logged. The files stay as they were until `commit` writes a checkpoint, which is atomic.
 """
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, uint8_t, uint64_t
 
 import msgpack
 
@@ -21,11 +21,11 @@ from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
-    SPACE_SYSTEM, SPACE_USER, YIELD_MARK, Element, ElementDot, Head, Lifetimes, Row, TtlWrite, element_decode,
-    element_encode, element_free, element_init, head_decode, head_encode, head_free, head_init,
+    KIND_ENDED, KIND_HIDDEN, SPACE_SYSTEM, SPACE_USER, YIELD_MARK, Element, ElementDot, Head, Row, TtlEntry, TtlWrite,
+    element_decode, element_encode, element_free, element_init, head_decode, head_encode, head_free, head_init,
 )
 from everwrite.crdt.ttl.field_ends cimport is_field_end
-from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end, put_lifetime_end
+from everwrite.crdt.ttl.lifetimes cimport reveal_string
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
@@ -251,9 +251,13 @@ cdef class Restamper:
             if part.tag == PART_HEAD:
                 self._head(part.value, key[0] == SPACE_SYSTEM)
                 check(put_u8(&self.after, PART_HEAD))
+            elif part.kind == KIND_ENDED:
+                continue
             else:
-                self._element(part.kind, part.value)
-                name = (<DataType>DATA_TYPES[part.kind]).restamped_name(part.name.data[: part.name.size], self)
+                name = part.name.data[: part.name.size]
+                prefix, kind = (name[:1], name[0]) if part.kind == KIND_HIDDEN else (b"", part.kind)
+                self._element(kind, part.value)
+                name = prefix + (<DataType>DATA_TYPES[<int>kind]).restamped_name(name[len(prefix) :], self)
                 check(put_u8(&self.after, PART_ELEMENT_STATE) | put_u8(&self.after, <uint8_t>part.kind))
                 check(put_slice(&self.after, _slice(name)))
             check(put_slice(&self.after, buffer_slice(&self.encoded)))
@@ -264,6 +268,7 @@ cdef class Restamper:
         cdef bytes value
         cdef int i
         check(head_decode(head, stored))
+        reveal_string(head)
         if head.has_register:
             self._dot(&head.dot)
             head.rank, head.overwritten = self.timestamp(0, head.rank), self.timestamp(0, head.overwritten)
@@ -281,8 +286,9 @@ cdef class Restamper:
         head.replacement.after = self.timestamp(head.replacement.dot.origin, head.replacement.after)
         self._dot(&head.replacement.dot)
         self._dot(&head.deleted)
-        if head.has_lifetimes:
-            self._lifetimes(head.lifetimes)
+        head.record.born, head.record.kept = self.timestamp(0, head.record.born), self.timestamp(0, head.record.kept)
+        for i in range(<int>head.record.count):
+            self._ttl_entry(&head.record.entries[i])
         for i in range(head.collection_count):
             self._dot(&head.collections[i].newest)
         self._rows(head.rows, head.size, True)
@@ -293,40 +299,12 @@ cdef class Restamper:
             write.deadline = self.deadline(write.dot.timestamp, write.deadline)
         return self._dot(&write.dot)
 
-    cdef int _lifetimes(self, Lifetimes* record) except -1:
-        """The record must stay: it decides whether a TTL that a delete has missed applies to the key."""
-        cdef int i
-        self._ttl_write(&record.newest)
-        self._ttl_write(&record.dropped)
-        self._ttl_write(&record.reset)
-        self._dot(&record.reset_saw)
-        self._dot(&record.restart)
-        self._dot(&record.deletion)
-        self._dot(&record.repair)
-        self._dot(&record.ended)
-        self._dot(&record.relied)
-        self._dot(&record.settled)
-        record.unseen.seen_upto = self.timestamp(0, record.unseen.seen_upto)
-        for i in range(record.unseen.context_count):
-            self._dot(&record.unseen.context[i])
-        for i in range(record.unseen.count):
-            self._ttl_write(&record.unseen.writes[i])
-        return self._ends(&record.ends)
-
-    cdef int _ends(self, Buffer* ends) except -1:
-        cdef bytes before = ends.data[: ends.size] if ends.size else b""
-        cdef Reader r = reader_of(_slice(before))
-        cdef LifetimeEnd end
-        ends.size = 0
-        while next_lifetime_end(&r, &end):
-            # The state of such an end has timestamps to replace too, and only guides repairs.
-            if end.dot.timestamp > self.cutoff:
-                end.state.size, end.is_apart = 0, False
-            self._dot(&end.dot)
-            self._dot(&end.ttl)
-            self._dot(&end.previous)
-            check(put_lifetime_end(ends, &end))
-        return 0
+    cdef int _ttl_entry(self, TtlEntry* entry) except -1:
+        if 0 < entry.until < INT64_MAX:
+            entry.until = self.deadline(entry.dot.timestamp, entry.until)
+        entry.since, entry.basis = self.timestamp(0, entry.since), self.timestamp(0, entry.basis)
+        entry.cut = self.timestamp(0, entry.cut)
+        return self._dot(&entry.dot)
 
     cdef int _element(self, int kind, Slice stored) except -1:
         cdef ElementDot* write
@@ -405,9 +383,6 @@ cdef uint64_t _newest_in(const Head* head) noexcept nogil:
         newest = max(newest, head.dot.timestamp)
     if head.has_expiry:
         newest = max(newest, head.expiry_dot.timestamp)
-    if head.has_lifetimes:
-        newest = max(newest, head.lifetimes.reset.dot.timestamp, head.lifetimes.restart.timestamp)
-        newest = max(newest, head.lifetimes.newest.dot.timestamp, head.lifetimes.repair.timestamp)
     for i in range(head.size):
         newest = max(newest, head.rows[i].context, head.rows[i].seen, head.rows[i].counter, head.rows[i].floor)
     for i in range(<size_t>head.collection_count):

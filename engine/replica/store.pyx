@@ -395,7 +395,7 @@ cdef class Store:
         self.maintenance.replay_bytes = size
 
     def enable_lifetime_records(self, bint enabled=True):
-        """Choose whether a key's state records what its deletes had seen of its TTL. Simulations turn this off."""
+        """Choose whether TTLs are written as entries, which release 0.6 cannot read, or as registers."""
         self.keyspace.writes_lifetimes = enabled
 
     # ---- large deletes ----
@@ -481,7 +481,7 @@ cdef class Store:
         return self.receiver.settler.expiry_conflicts
 
     def repair_expiry(self, int limit=1000, *, bint wait=True):
-        """Repair keys whose lifetime another replica ended concurrently with this store's updates.
+        """Repair this store's updates of fields that expired elsewhere, and of items that were renumbered there.
 
         Returns the number of updates made, less than `limit` when done. With `wait`, a repair is put off while the
         other replica's backlog is still arriving. A large repair takes several calls, which count as `limit` updates.

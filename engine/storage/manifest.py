@@ -17,7 +17,7 @@ from everwrite.util.quantities import plural
 __all__ = ["Manifest", "TableDamage", "TableInfo", "decode", "encode", "load", "save"]
 
 MAGIC = b"EWMANIF\n"
-# The same fields. A store takes these versions with its first yielding write, and its first lifetime record.
+# The same fields. A store takes 5 with its first yielding write or TTL entry, and 4 with its first Bloom filter.
 VERSION_YIELDING = 5
 VERSION_LIFETIMES = 4
 VERSION = 3

@@ -5,7 +5,7 @@ from everwrite.keys.data_type cimport DataType
 
 from functools import cache
 
-from everwrite.keys.ttl.ended_states import EndedStatePart
+from everwrite.keys.ttl.hidden_writes import EndedStatePart, HiddenPart
 from everwrite.types.bloom.kind import BloomType
 from everwrite.types.bounded_counters.kind import BoundedCounterType
 from everwrite.types.hashes.kind import FieldTtlPart, HashType
@@ -21,7 +21,7 @@ from everwrite.types.strings.kind import BitsPart, StringType
 KINDS = (
     DataType(), StringType(), SetType(), HashType(), MultiType(), FlagType(), MaxType(), MinType(), HyperLogLogType(),
     BoundedCounterType(), SortedSetType(), ListType(), StreamType(), FieldTtlPart(), JsonType(), BitsPart(),
-    BloomType(), EndedStatePart(),
+    BloomType(), EndedStatePart(), HiddenPart(),
 )
 install_kinds(KINDS)
 

@@ -11,6 +11,8 @@ FULL_STATE = 1
 HEAD, ELEMENT_STATE = 7, 8
 HAS_REGISTER, IS_TOMBSTONE, HAS_EXPIRY, HAS_ROWS, HAS_COLLECTIONS, HAS_LOST = 1, 2, 4, 8, 16, 32
 HAS_COUNTER, HAS_FLOOR, HAS_SEEN = 1, 2, 4
+RECORD_FOLLOWS = 255
+HAS_BORN, HAS_KEPT, ONLY_REGISTER, ENTRY_FIELDS = 1, 4, 8, 31
 
 
 class Cursor:
@@ -68,6 +70,16 @@ def read_rows(cursor: Cursor, counter: Counter, context: dict[int, int] | None) 
         counter.rows[origin] = Row(total, floor)
 
 
+def skip_lifetime_record(cursor: Cursor) -> None:
+    """lifetimes.py is the model of what it says."""
+    header = cursor.varint()
+    cursor.take(8 * (header & (HAS_BORN | HAS_KEPT)).bit_count())
+    for _ in range(header >> 4):
+        cursor.take(0 if header & ONLY_REGISTER else 16)
+        for _ in range((cursor.byte() & ENTRY_FIELDS).bit_count()):
+            cursor.varint()
+
+
 def read_head(data: bytes) -> tuple[KeyState, dict[Kind, int]]:
     """The state without its elements, and how many live elements it says it has of each kind."""
     cursor = Cursor(data)
@@ -81,8 +93,8 @@ def read_head(data: bytes) -> tuple[KeyState, dict[Kind, int]]:
     if flags & HAS_LOST:
         cursor.dot()
     if flags & HAS_COLLECTIONS:
-        if not (count := cursor.byte()):
-            cursor.slice()  # the lifetime record: it guides repairs, and is no part of the value
+        if (count := cursor.byte()) == RECORD_FOLLOWS:
+            skip_lifetime_record(cursor)
             count = cursor.byte()
         for _ in range(count):
             kind = Kind(cursor.byte())

@@ -107,7 +107,7 @@ def test_siblings_are_the_writes_that_nobody_has_seen_in_many_runs() -> None:
 
 @pytest.mark.slow
 def test_keys_expire_and_extensions_hold_in_every_region() -> None:
-    events = ("extensions", "reaped", "repairs", "windows", "writes to expired keys")
+    events = ("extensions", "reaped", "windows", "writes to expired keys")
     run_covering("expiry", seed_range(sized(5, 300)), events)
 
 

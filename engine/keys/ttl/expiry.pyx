@@ -3,14 +3,15 @@
 cimport cython
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.clock cimport Dot, vector_covers, vector_get
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_get
 from everwrite.crdt.ttl.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.key_filter cimport KeyFilter
-from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_key
+from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, head_hidden_deadline, head_ttl_dot, put_expiry_key
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.types.hashes.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.preloading cimport PRELOAD_POLLS_MAX, PRELOAD_READS_MAX, preload_cleared
+from everwrite.keys.ttl.lifetime_writes cimport drop_hidden_writes
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
@@ -68,10 +69,16 @@ cdef Slice indexed_key(Slice stored) noexcept nogil:
 
 cdef bint _is_stable(Keyspace keys, const ReapBound* bound, Dot ttl) noexcept nogil:
     """Whether every replica knew a TTL of the loaded key when it reported, and this store has their updates of it."""
+    cdef bint is_field = dot_compare(ttl, head_ttl_dot(&keys.head)) != 0
+    cdef Dot entry
     cdef size_t i
     # After an eviction or a condition, the newest dot alone does not determine the TTL.
     for i in range(keys.head.size if bound.seen != NULL and keys.expired and keys.head.ttl_count else 0):
         if keys.head.rows[i].context > vector_get(bound.seen, keys.head.rows[i].origin):
+            return False
+    for i in range(keys.head.record.count if bound.seen != NULL and not is_field else 0):
+        entry = keys.head.record.entries[i].dot
+        if not vector_covers(bound.seen, entry.origin, entry.timestamp):
             return False
     return keys.background() != &keys.nothing and (
         bound.seen == NULL or vector_covers(bound.seen, ttl.origin, ttl.timestamp)
@@ -154,6 +161,18 @@ cdef bint _may_remove(Keyspace keys, const ReapBound* bound, bint defer_foreign,
     return bound == NULL or _is_stable(keys, bound, ttl)
 
 
+cdef bint _may_drop_hidden(Keyspace keys, const ReapBound* bound, bint defer_foreign, int64_t at_ms) noexcept nogil:
+    """Whether every replica has the updates up to the start of the last lifetime. A busy key is never wholly stable."""
+    cdef uint64_t start = max(keys.head.lifetime.since, keys.head.lifetime.cut)
+    cdef size_t i
+    if defer_foreign and _is_deferred(keys, head_ttl_dot(&keys.head), keys.clock.now_ms() - at_ms):
+        return False
+    for i in range(keys.head.size if bound != NULL and bound.seen != NULL else 0):
+        if min(keys.head.rows[i].context, start) > vector_get(bound.seen, keys.head.rows[i].origin):
+            return False
+    return bound == NULL or keys.background() != &keys.nothing
+
+
 cdef int64_t _removal_work(Keyspace keys) noexcept nogil:
     """The loaded key and its elements, as `op_reap` counts them."""
     cdef int64_t work = 1
@@ -205,7 +224,9 @@ cdef int64_t _preload_due(
         status = keys.begin(indexed_key(keys.lsm.key(it)))
         if status >= 0 and head_deadline(&keys.head) != deadline and keys.head.field_deadline == deadline:
             work += _preload_fields(keys, before, limit - work, bound, defer_foreign, &reads)
-        elif status >= 0 and keys.expired and _may_remove(keys, bound, defer_foreign, keys.head.expiry_dot, deadline):
+        elif status >= 0 and keys.expired and _may_remove(
+            keys, bound, defer_foreign, head_ttl_dot(&keys.head), deadline
+        ):
             work += _removal_work(keys)
             status = preload_cleared(keys, -1)
         reads += status == Status.ERR_MISSED
@@ -275,7 +296,13 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
             status = keys.begin(indexed_key(buffer_slice(&due)))
         if status < 0:
             break
-        if head_deadline(&keys.head) != deadline and keys.head.field_deadline == deadline:
+        if head_deadline(&keys.head) != deadline and head_hidden_deadline(&keys.head) == deadline:
+            if _may_drop_hidden(keys, bound, defer_foreign, deadline):
+                removed += <int>_removal_work(keys)
+                status = drop_hidden_writes(keys)
+            # Either the key still waits, or its other index entries are new to this iterator.
+            next_look, first_left = min(next_look, now + RESCAN_MS), min(first_left, deadline)
+        elif head_deadline(&keys.head) != deadline and keys.head.field_deadline == deadline:
             status = _remove_fields(keys, before, limit - removed, bound, defer_foreign, &retry_ms)
             removed += max(status, 0)
             next_look = min(next_look, retry_ms)
@@ -284,10 +311,10 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
         elif head_deadline(&keys.head) != deadline:
             status = keys.lsm.remove(buffer_slice(&due))
             removed += 1
-        elif defer_foreign and _is_deferred(keys, keys.head.expiry_dot, now - deadline):
+        elif defer_foreign and _is_deferred(keys, head_ttl_dot(&keys.head), now - deadline):
             next_look = min(next_look, deadline + <int64_t>FOREIGN_GRACE_MS)
             first_left = min(first_left, deadline)
-        elif not keys.expired or (bound != NULL and not _is_stable(keys, bound, keys.head.expiry_dot)):
+        elif not keys.expired or (bound != NULL and not _is_stable(keys, bound, head_ttl_dot(&keys.head))):
             next_look = min(next_look, deadline)
             first_left = min(first_left, deadline)
         else:
@@ -349,10 +376,13 @@ cdef int op_reap_some(
         if chosen is not None and chosen.has(indexed_key(buffer_slice(cursor))):
             status = keys.begin(indexed_key(buffer_slice(cursor)))
             if status >= 0 and head_deadline(&keys.head) == deadline:
-                if not _is_deferred(keys, keys.head.expiry_dot, keys.clock.now_ms() - deadline):
-                    if not keys.expired or not _is_stable(keys, bound, keys.head.expiry_dot):
+                if not _is_deferred(keys, head_ttl_dot(&keys.head), keys.clock.now_ms() - deadline):
+                    if not keys.expired or not _is_stable(keys, bound, head_ttl_dot(&keys.head)):
                         break
                     status = _remove_any_size(keys, indexed_key(buffer_slice(cursor)), True)
+            elif status >= 0 and head_hidden_deadline(&keys.head) == deadline:
+                if _may_drop_hidden(keys, bound, True, deadline):
+                    status = drop_hidden_writes(keys)
             elif status >= 0 and keys.head.field_deadline == deadline:
                 status = _remove_fields(keys, before, limit, bound, True, &retry_ms)
                 if status > 0:
@@ -363,7 +393,7 @@ cdef int op_reap_some(
             status = keys.begin(indexed_key(buffer_slice(cursor)))
             # Another store's concurrent increments or elements would need the TTL that the removal ends.
             if status >= 0 and head_deadline(&keys.head) == deadline and not takes_updates(keys):
-                if not keys.expired or not _is_stable(keys, bound, keys.head.expiry_dot):
+                if not keys.expired or not _is_stable(keys, bound, head_ttl_dot(&keys.head)):
                     break
                 status = _remove(keys, False)
         passed += 1

@@ -1,28 +1,15 @@
-"""The part with which a local update adds to the loaded key's lifetime record; see crdt/ttl/lifetimes.pxd.
+"""The part with which a local update changes the loaded key's TTL entries; see crdt/ttl/lifetimes.pxd.
 
-The `record_*` functions append to the delta that has begun. Except for repairs, they need `records_lifetimes`.
+Operations state only what they mean: PART_EXPIRY for a TTL, and PART_DEADLINE_OVER for the end of one. The part that
+is derived here adds what the writer had seen. A change without it merges its TTL as a register, as release 0.6 does.
 
 Thread safety: needs the lock.
 """
 
-from libc.stdint cimport int64_t
-
-from everwrite.crdt.clock cimport Dot
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport Buffer, Slice
 
-cdef bint records_lifetimes(Keyspace keys) noexcept nogil     # a store that has never met another one does not
-cdef bint marks_field_ends(Keyspace keys) noexcept nogil      # see crdt/ttl/field_ends.pxd
-cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil    # with the expiry time that it repeats
-# The update drops the TTL of an empty key, or ends the lifetime of an expired one.
-cdef int record_restart(Keyspace keys) noexcept nogil
-cdef int record_creation(Keyspace keys) noexcept nogil        # of a key that is missing, and has no TTL to drop
-cdef int record_update(Keyspace keys) noexcept nogil          # of a key that exists
-cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil
-cdef int record_ttl_repair(Keyspace keys) noexcept nogil
-# The update `removes` this store's part of the lifetime `ttl`, or only passes `state` on; see `LifetimeEnd`.
-cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state, bint removes) noexcept nogil
-
-# The `previous` and `state` of an end of the loaded key's lifetime.
-cdef Dot newest_lifetime_end(Keyspace keys) noexcept nogil
-cdef int put_ended_state(Keyspace keys, Buffer* into) noexcept nogil
+cdef bint has_other_writers(Keyspace keys) noexcept nogil       # another region, or another embedded store
+# Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
+cdef bint hides_expired_content(Keyspace keys) noexcept nogil
+cdef int put_lifetime(Keyspace keys) noexcept nogil             # appended to the finished `keys.delta`, if it needs one
+cdef int drop_hidden_writes(Keyspace keys) noexcept nogil       # by a change of its own

@@ -1,419 +1,372 @@
-"""Adding to the lifetime record; see lifetime_writes.pxd."""
+"""Deriving the TTL entry of a local update; see lifetime_writes.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.string cimport memset
 
-from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_HEAD, PART_LIFETIMES, Change, change_parse, put_seen
-from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers, vector_get
+from everwrite.crdt.change cimport (
+    ELEMENT_TOTAL, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY, PART_LIFETIME, PART_REGISTER,
+    PART_REPLACEMENT, REGISTER_TOMBSTONE, Change, Part, change_parse, part_next, put_dot, put_register_end,
+)
+from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_BITS, KIND_FIELD_TTL, KIND_STRING, SPACE_USER, Collection, ContextWalk, Element, Head,
-    Lifetimes, Row, TtlWrite, context_next, context_walk, element_encode, head_deadline, head_decode, head_encode,
-    head_evicted, head_find, head_free, head_init, head_kind, head_row, head_write_dot, row_live,
+    KIND_BITS, KIND_STRING, SPACE_USER, TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_context,
+    head_count, head_deadline, head_evicted, head_hides_writes, head_kind, register_deadline, row_live, rows_find,
 )
-from everwrite.crdt.ttl.field_expiry cimport field_deadline
-from everwrite.crdt.ttl.implied_ttls cimport live_set_dot
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, INLINE_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, OTHER_END, STATE_ONLY, LifetimeEnd,
-    explicit_ttl, is_newest_write_a_delete, lifetimes_encode, lifetimes_free, lifetimes_init, newest_reset,
-    newest_ttl_write, next_lifetime_end, no_ttl_write, put_lifetime_end, rests_on_open_repair, rests_on_repair,
-    start_lifetimes, ttl_after_resets, ttl_of_survivors,
+    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, find_ttl_entry,
+    is_counting_mark, newest_addition, put_ttl_entry, timestamp_at,
 )
-from everwrite.crdt.ttl.ttl_writes cimport add_reset_context, add_unseen_ttl, add_unseen_ttls
-from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
-from everwrite.keys.elements cimport encode_elements
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.delete_wins cimport stamp_basis
+from everwrite.keys.deltas cimport delta_begin, delta_end, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.override_races cimport has_notice_mark
+from everwrite.keys.ttl.hidden_writes cimport put_hidden_removals
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of,
-)
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, put_slice, put_u8, put_varint, reader_of
 from everwrite.util.status cimport Status
 
 cdef enum:
-    CONNECTED_STATE_BYTES_MAX = 256 << 10
-    SEARCHED_ELEMENTS_MAX = 1_000_000       # for unstable ones, within one write
-    SEEN_ORIGINS_MAX = 256
-    LAG_MS = 5000       # updates normally become stable sooner
+    EXPIRY_PART_BYTES = 9
+    DATED_ELEMENTS_MAX = 32     # a larger collection counts as older than any TTL
 
 
-cdef bint _has_met_other_stores(Keyspace keys) noexcept nogil:
+cdef struct Intent:
+    # What the other parts of a delta do.
+    Dot dot
+    bint sets               # the register, as SET does
+    bint deletes
+    bint replaces
+    bint writes             # an element
+    bint counts             # it increments the string or an element
+    bint counts_string
+    bint sets_sibling
+    bint ends_ttl
+    bint gives_ttl
+    bint evicts
+    bint is_finished        # it has its PART_LIFETIME
+    int64_t deadline        # that it gives; 0: none
+
+
+cdef struct LifetimePlan:
+    int actions             # each a `LifetimeAction`
+    bint lists_entries      # it replaces the entries of other origins, too
+    bint removes_hidden
+    uint64_t born
+    TtlEntry entry
+
+
+cdef inline bint _is_node(Keyspace keys) noexcept nogil:
+    return keys.region_count != 0 or keys.has_other_regions
+
+
+cdef bint has_other_writers(Keyspace keys) noexcept nogil:
     cdef size_t i
+    if _is_node(keys):
+        return keys.is_shared(keys.loaded_key())
     for i in range(keys.applied.size):
         if keys.applied.dots[i].origin >> 16 != keys.own_origin >> 16:
             return True
     return False
 
 
-cdef bint _has_other_writers(Keyspace keys) noexcept nogil:
-    """Whether another region, or another embedded store, may write the loaded key."""
-    if keys.has_policies or keys.has_other_regions:
-        return keys.is_shared(keys.loaded_key())
-    return _has_met_other_stores(keys)
+cdef inline bint _may_get_other_writers(Keyspace keys) noexcept nogil:
+    """An embedded store cannot know whom it will meet."""
+    return not _is_node(keys) or keys.is_shared(keys.loaded_key())
 
 
-cdef bint records_lifetimes(Keyspace keys) noexcept nogil:
+cdef inline bint _writes_entries(Keyspace keys) noexcept nogil:
     # A key that has a record shows that the cluster has been finalized.
-    return keys.key.data[0] == SPACE_USER and (
-        keys.head.has_lifetimes or (keys.writes_lifetimes and (keys.has_other_regions or _has_met_other_stores(keys)))
-    )
+    return keys.key.data[0] == SPACE_USER and (keys.writes_lifetimes or keys.head.has_record)
 
 
-cdef bint marks_field_ends(Keyspace keys) noexcept nogil:
-    return records_lifetimes(keys) and _has_other_writers(keys)
+cdef bint hides_expired_content(Keyspace keys) noexcept nogil:
+    if not keys.expired or head_deadline(&keys.head) == 0 or head_evicted(&keys.head):
+        return False
+    # The write ends this origin's yielding, so a late delete would defeat its hidden writes only at some replicas.
+    cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
+    if own != NULL and own.basis & YIELD_MARK and not vector_covers(keys.key_horizon(), own.origin, own.context):
+        return False
+    return _writes_entries(keys) and has_other_writers(keys)
 
 
-cdef Dot _dot_of_delta(Keyspace keys) noexcept nogil:
-    cdef Change change
-    change_parse(buffer_slice(&keys.delta), &change)
-    return change.dot
+cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    memset(intent, 0, sizeof(Intent))
+    intent.dot = change.dot
+    while part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT:
+            intent.counts |= part.flags == ELEMENT_TOTAL
+            intent.writes |= part.flags != 0 and part.flags != ELEMENT_TOTAL
+            intent.sets_sibling |= part.flags != 0 and TRAITS[part.kind].replaced
+        elif part.tag == PART_COUNTER:
+            intent.counts = intent.counts_string = True
+        elif part.tag == PART_EXPIRY:
+            intent.gives_ttl, intent.deadline, intent.evicts = True, part.deadline, part.flags & TTL_EVICTED != 0
+        intent.sets |= part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags == 0)
+        intent.deletes |= part.tag == PART_REGISTER and part.flags == REGISTER_TOMBSTONE
+        intent.replaces |= part.tag == PART_REPLACEMENT
+        intent.ends_ttl |= part.tag == PART_DEADLINE_OVER
+        intent.is_finished |= part.tag == PART_LIFETIME
 
 
-cdef int _put_lifetimes(Keyspace keys, Lifetimes* record) noexcept nogil:
-    cdef int status = put_u8(&keys.delta, PART_LIFETIMES) or lifetimes_encode(record, &keys.delta)
-    lifetimes_free(record)
-    return status
-
-
-cdef void _begin_reset(Keyspace keys, Lifetimes* record, int64_t deadline_ms) noexcept nogil:
-    cdef const Vector* horizon = keys.background()
-    cdef size_t i
-    lifetimes_init(record)
-    # Every member has reported after each stable update, so this store has all updates that are older.
-    for i in range(horizon.size):
-        record.unseen.seen_upto = max(record.unseen.seen_upto, horizon.dots[i].timestamp)
-    for i in range(keys.head.size):
-        add_reset_context(&record.unseen, Dot(keys.head.rows[i].origin, keys.head.rows[i].context))
-    record.reset, record.dropped = TtlWrite(_dot_of_delta(keys), deadline_ms, 0), explicit_ttl(&keys.head)
-    if keys.head.has_lifetimes and dot_compare(keys.head.lifetimes.dropped.dot, record.dropped.dot) > 0:
-        record.dropped = keys.head.lifetimes.dropped
-    record.reset_saw = record.dropped.dot
-    if keys.head.has_lifetimes and dot_compare(keys.head.lifetimes.restart, record.reset_saw) > 0:
-        record.reset_saw = keys.head.lifetimes.restart
-
-
-cdef bint _has_only_own_set(Keyspace keys) noexcept nogil:
-    """`delete_quick` takes such a key if it is in memory, and writes no record. The cache must not decide a result."""
-    cdef const Head* head = &keys.head
+cdef uint64_t _newest_unstable_update(Keyspace keys, uint64_t except_origin) noexcept nogil:
+    cdef uint64_t newest = 0
     cdef const Row* row
     cdef size_t i
-    for i in range(head.size):
-        row = &head.rows[i]
-        if row.counter or (row.origin != keys.own_origin and row.context > vector_get(keys.key_horizon(), row.origin)):
-            return False
-    return head.has_register and head.dot.origin == keys.own_origin and head.collection_count == 0
-
-
-cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil:
-    cdef Lifetimes record
-    cdef const Head* head = &keys.head
-    if not records_lifetimes(keys):
-        return Status.OK
-    if not (head.has_expiry or head.has_lifetimes or head.replacement.dot.timestamp):
-        if _has_only_own_set(keys) or not _has_other_writers(keys):
-            return Status.OK
-    _begin_reset(keys, &record, repeated_ms)
-    record.deletion = record.reset.dot
-    return _put_lifetimes(keys, &record)
-
-
-cdef int record_restart(Keyspace keys) noexcept nogil:
-    cdef Lifetimes record
-    cdef LifetimeEnd end
-    cdef Buffer state
-    cdef int cause, status = Status.OK
-    if not records_lifetimes(keys):
-        return status
-    _begin_reset(keys, &record, 0)
-    record.restart = record.reset.dot
-    if keys.expired:
-        # A delete may have repeated an older TTL than the newest that has arrived since.
-        if not rests_on_repair(&keys.head) and dot_compare(ttl_after_resets(&keys.head).dot, record.dropped.dot) < 0:
-            record.dropped = ttl_after_resets(&keys.head)
-        record.ended = record.dropped.dot
-        buffer_init(&state)
-        status = put_ended_state(keys, &state)
-        cause = KEY_EVICTION if head_evicted(&keys.head) else KEY_EXPIRY
-        end = LifetimeEnd(record.restart, record.ended, newest_lifetime_end(keys), cause, buffer_slice(&state), False)
-        status = status or put_lifetime_end(&record.ends, &end)
-        buffer_free(&state)
-    return _put_lifetimes(keys, &record) or status
-
-
-cdef bint _hides_unstable_ttl(Keyspace keys) noexcept nogil:
-    """Whether only the register has cleared a TTL, which would return if a concurrent delete replaced the register."""
-    cdef const Head* head = &keys.head
-    if not (head.has_expiry and head.has_register) or head_deadline(head):
-        return False
-    cdef TtlWrite write = newest_ttl_write(head)
-    if write.deadline == 0 or dot_compare(write.dot, head_write_dot(head)) >= 0:
-        return False
-    if head.has_lifetimes and dot_compare(head.lifetimes.restart, write.dot) > 0:
-        return False
-    if vector_covers(keys.key_horizon(), write.dot.origin, write.dot.timestamp):
-        return False
-    return records_lifetimes(keys) and _has_other_writers(keys)
-
-
-cdef int record_creation(Keyspace keys) noexcept nogil:
-    """Unlike the survivors of a delete, a key that is written anew must not get a TTL that the delete has missed."""
-    cdef Lifetimes record
-    if not (is_newest_write_a_delete(&keys.head) or _hides_unstable_ttl(keys)):
-        return Status.OK
-    # The delete may have no record, which would leave the TTLs that it had seen to the new content.
-    _begin_reset(keys, &record, 0)
-    record.restart, record.reset, record.reset_saw = record.reset.dot, no_ttl_write(), Dot(0, 0)
-    return _put_lifetimes(keys, &record)
-
-
-cdef int _record_cleared_ttl(Keyspace keys) noexcept nogil:
-    """An update can survive a delete that the SET before it loses to, and must not get a TTL before that SET."""
-    cdef Lifetimes record
-    cdef Dot written = live_set_dot(&keys.head)
-    if dot_compare(written, newest_ttl_write(&keys.head).dot) <= 0:
-        return Status.OK
-    if not (records_lifetimes(keys) and _has_other_writers(keys)):
-        return Status.OK
-    # Until the SET is stable, an older TTL may still arrive.
-    if vector_covers(keys.key_horizon(), written.origin, written.timestamp) and not _hides_unstable_ttl(keys):
-        return Status.OK
-    lifetimes_init(&record)
-    start_lifetimes(&record, TtlWrite(written, 0, 0))
-    return _put_lifetimes(keys, &record)
-
-
-cdef bint _would_pass_for_survivor(Keyspace keys) noexcept nogil:
-    """Whether a new write of this store would give the loaded key a TTL that a reset has removed."""
-    cdef const Head* head = &keys.head
-    cdef Dot reset = newest_reset(head)
-    if not head.has_lifetimes or reset.timestamp == 0 or reset.origin >> 16 == keys.own_origin >> 16:
-        return False
-    if dot_compare(head.lifetimes.settled, reset) > 0:
-        return False
-    if vector_covers(keys.key_horizon(), reset.origin, reset.timestamp):
-        return False
-    return ttl_of_survivors(head, &keys.nothing).deadline != head_deadline(head)
-
-
-cdef int record_update(Keyspace keys) noexcept nogil:
-    """A client's later writes and removals must not change whether the key has the TTL of survivors."""
-    cdef Lifetimes record
-    cdef const Head* head = &keys.head
-    if rests_on_open_repair(head, keys.key_horizon()):
-        if dot_compare(head.lifetimes.relied, newest_reset(head)) > 0:
-            return Status.OK
-        lifetimes_init(&record)
-        record.relied = _dot_of_delta(keys)
-    elif _would_pass_for_survivor(keys):
-        lifetimes_init(&record)
-        record.settled = _dot_of_delta(keys)
-    else:
-        return _record_cleared_ttl(keys)
-    return _put_lifetimes(keys, &record)
-
-
-cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil:
-    """The head forgets a conditional write as soon as a newer delete arrives."""
-    cdef Lifetimes record
-    if not records_lifetimes(keys):
-        return Status.OK
-    lifetimes_init(&record)
-    record.newest = TtlWrite(_dot_of_delta(keys), deadline_ms, 0)
-    if rests_on_open_repair(&keys.head, keys.key_horizon()):
-        record.relied = record.newest.dot
-    return _put_lifetimes(keys, &record)
-
-
-cdef int record_ttl_repair(Keyspace keys) noexcept nogil:
-    cdef Lifetimes record
-    lifetimes_init(&record)
-    record.repair = _dot_of_delta(keys)
-    # A store that has started its record at another time lists other writes, and would compute another TTL.
-    if keys.head.has_lifetimes:
-        add_unseen_ttls(&record.unseen, &keys.head.lifetimes.unseen, record.repair)
-    else:
-        add_unseen_ttl(&record.unseen, newest_ttl_write(&keys.head))
-    return _put_lifetimes(keys, &record) or _put_seen_context(keys)
-
-
-cdef int _put_seen_context(Keyspace keys) noexcept nogil:
-    """Name the other origins' unstable updates of the loaded key, for `lags_repair`."""
-    cdef Dot dots[<int>SEEN_ORIGINS_MAX]
-    cdef const Row* row
-    cdef size_t i, count = 0
     for i in range(keys.head.size):
         row = &keys.head.rows[i]
-        if row.origin != keys.own_origin and row.context > vector_get(keys.key_horizon(), row.origin):
-            if count < SEEN_ORIGINS_MAX and not has_notice_mark(row.seen):     # which this would erase
-                dots[count] = Dot(row.origin, row.context)
-                count += 1
-    return put_seen(&keys.delta, dots, count) if count else <int>Status.OK
-
-
-cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state, bint removes) noexcept nogil:
-    cdef Lifetimes record
-    cdef int cause = OTHER_END if removes else STATE_ONLY
-    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, cause, state, False)
-    lifetimes_init(&record)
-    cdef int status = put_lifetime_end(&record.ends, &end)
-    return _put_lifetimes(keys, &record) or status
-
-
-cdef Dot newest_lifetime_end(Keyspace keys) noexcept nogil:
-    cdef LifetimeEnd end
-    cdef Dot newest = Dot(0, 0)
-    cdef Reader ends
-    if keys.head.has_lifetimes:
-        ends = reader_of(buffer_slice(&keys.head.lifetimes.ends))
-        while next_lifetime_end(&ends, &end):
-            newest = end.dot
+        if row.origin != except_origin and not vector_covers(keys.key_horizon(), row.origin, row.context):
+            newest = max(newest, row.context)
     return newest
 
 
-cdef bint _is_horizon_stalled(Keyspace keys) noexcept nogil:
-    """A replica that is away may go on counting. Only the state tells it which part of its total an end has removed."""
-    cdef const Vector* horizon = keys.key_horizon()
+cdef bint _has_unstable_writes(Keyspace keys) noexcept nogil:
+    """Whether other stores may lack an update of the key by this origin that did not just set the TTL."""
+    cdef uint64_t updated = head_context(&keys.head, keys.own_origin)
+    cdef const TtlEntry* own = find_ttl_entry(&keys.head, keys.own_origin)
+    if vector_covers(keys.key_horizon(), keys.own_origin, updated):
+        return False
+    return own == NULL or own.dot.timestamp < updated or own.until == 0 or own.follows_writes
+
+
+cdef uint64_t _oldest_in(const Row* rows, size_t size, uint64_t oldest) noexcept nogil:
     cdef size_t i
-    for i in range(horizon.size):
-        if <int64_t>(horizon.dots[i].timestamp >> 16) >= keys.clock.now_ms() - <int64_t>LAG_MS:
-            return False
-    return True
+    for i in range(size):
+        oldest = min(oldest, rows[i].counter) if row_live(&rows[i]) else oldest
+    return oldest
 
 
-cdef bint _is_state_needed(Keyspace keys) noexcept nogil:
-    """Whether a replica that has extended the TTL may lack some of the loaded key's updates."""
-    cdef bint unstable = False
-    cdef Dot dot
-    cdef size_t i
-    for i in range(keys.head.size):
-        dot = Dot(keys.head.rows[i].origin, keys.head.rows[i].context)
-        unstable |= not vector_covers(keys.key_horizon(), dot.origin, dot.timestamp)
-        # A takeover could void that write, and keep an unordered update that spreads it.
-        if not keys.clock.ordering and keys.uncommitted.has(keys.placement, dot, buffer_slice(&keys.key)):
-            return False
-    return (unstable or _is_horizon_stalled(keys)) and _has_other_writers(keys)
-
-
-cdef int _put_ended_head(Keyspace keys, Head* copy, Buffer* into) noexcept nogil:
-    """As `encode_head`, without the ends, and without changing the loaded head."""
-    cdef ContextWalk walk = context_walk(&keys.head, keys.background())
-    cdef Buffer stored
-    cdef Dot dot
-    cdef Row* row
-    cdef int i
-    buffer_init(&stored)
-    cdef int status = head_encode(&keys.head, &stored) or head_decode(copy, buffer_slice(&stored))
-    while status == Status.OK and context_next(&walk, &dot):
-        if (row := head_row(copy, dot.origin)) == NULL:
-            status = Status.ERR_MEMORY
-        elif row.context < dot.timestamp:
-            row.context, row.basis = dot.timestamp, 0
-    copy.pack.kind = keys.encoded.size = 0
-    if copy.has_lifetimes:
-        copy.lifetimes.ends.size = 0
-    for i in range(copy.collection_count):
-        copy.collections[i].levels = 0
-    status = status or head_encode(copy, &keys.encoded)
-    buffer_free(&stored)
-    return status or put_u8(into, PART_HEAD) or put_slice(into, buffer_slice(&keys.encoded))
-
-
-cdef int _put_element_state(Keyspace keys, int kind, Slice name, const Element* element, Buffer* into) noexcept nogil:
-    keys.encoded.size = 0
-    cdef int status = element_encode(element, &keys.encoded) or put_u8(into, PART_ELEMENT_STATE)
-    status = status or put_u8(into, <uint8_t>kind) or put_slice(into, name)
-    return status or put_slice(into, buffer_slice(&keys.encoded))
-
-
-cdef int _put_ttl_of_field(Keyspace keys, Slice name, const Element* field, Buffer* into) noexcept nogil:
-    cdef int64_t deadline = field_deadline(keys.lsm, keys.loaded_key(), name, field)
-    if deadline <= 0:
-        return <int>deadline
-    cdef int status = keys.load_element(KIND_FIELD_TTL, name)
-    return status if status <= 0 else _put_element_state(keys, KIND_FIELD_TTL, name, &keys.element, into)
-
-
-cdef bint _may_have_unstable_elements(Keyspace keys, int kind) noexcept nogil:
-    """False if the head shows that every unstable update is newer than the newest element."""
-    cdef const Collection* held = head_find(&keys.head, kind)
-    cdef uint64_t stable
-    cdef size_t i
-    for i in range(0 if held == NULL else keys.head.size):
-        stable = vector_get(keys.key_horizon(), keys.head.rows[i].origin)
-        if stable < min(keys.head.rows[i].context, held.newest.timestamp):
-            return True
-    return False
-
-
-cdef int _put_unstable_elements(Keyspace keys, Buffer* into, size_t size_max) noexcept nogil:
-    """Of a key that is too large to be kept whole: the first of the elements that other replicas may lack."""
-    cdef int kind = KIND_BITS if head_kind(&keys.head) == KIND_STRING else head_kind(&keys.head)
-    cdef size_t fitting = 0, searched = 0
+cdef uint64_t _oldest_write(Keyspace keys) noexcept nogil:
+    """The timestamp since which the key is known to exist. Too low a one only keeps more, so errors give 1."""
+    cdef const Head* head = &keys.head
+    cdef uint64_t oldest = head.dot.timestamp if head.has_register and not head.tombstone else UINT64_MAX
+    cdef int _n, kind = head_kind(head)
     cdef Walk walk
     cdef Slice name
-    if TRAITS[kind].whole or not _may_have_unstable_elements(keys, kind):
-        return Status.OK
-    cdef int status = keys.walk_elements(kind, &walk)
-    while status >= 0 and into.size == fitting and (status := walk_next(&walk, keys.lsm, &name)) > 0:
-        if (searched := searched + 1) > SEARCHED_ELEMENTS_MAX:
-            break
-        status = walk_element(&walk, keys.lsm, &keys.their_element)
-        if status >= 0 and _has_unstable_write(&keys.their_element, keys.key_horizon()):
-            status = _put_element_state(keys, kind, name, &keys.their_element, into)
-            if TRAITS[kind].expiring and keys.head.field_deadline:
-                status = status or _put_ttl_of_field(keys, name, &keys.their_element, into)
-            fitting = into.size if into.size <= size_max else fitting
-    walk_free(&walk, keys.lsm)
-    into.size = fitting
-    return min(status, 0)
-
-
-cdef bint _has_unstable_write(const Element* element, const Vector* horizon) noexcept nogil:
     cdef size_t i
-    for i in range(element.size):
-        if not vector_covers(horizon, element.dots[i].dot.origin, element.dots[i].dot.timestamp):
-            return True
-    for i in range(element.row_count):
-        if row_live(&element.rows[i]) and not vector_covers(horizon, element.rows[i].origin, element.rows[i].counter):
-            return True
-    return False
+    oldest = _oldest_in(head.rows, head.size, oldest)
+    kind = KIND_BITS if kind == KIND_STRING else kind
+    if not 0 < head_count(head, kind) <= DATED_ELEMENTS_MAX:
+        return 1 if head_count(head, kind) else oldest
+    cdef int status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
+    for _n in range(DATED_ELEMENTS_MAX):
+        if status < 0 or (status := walk_next(&walk, keys.lsm, &name)) <= 0:
+            break
+        status = walk_element(&walk, keys.lsm, &keys.element)
+        oldest = _oldest_in(keys.element.rows, keys.element.row_count, oldest)
+        for i in range(keys.element.size):
+            oldest = min(oldest, keys.element.dots[i].dot.timestamp)
+    walk_free(&walk, keys.lsm)
+    return 1 if status < 0 else oldest
 
 
-cdef size_t _ended_state_limit(Keyspace keys) noexcept nogil:
-    """A large state delays the write and is sent to every replica, so that is done only while one of them lags."""
-    cdef int64_t lagging_ms = keys.clock.now_ms() - <int64_t>LAG_MS
-    cdef size_t i, limit = CONNECTED_STATE_BYTES_MAX
-    cdef size_t used = keys.log.group.size + keys.log.borrowed_bytes + keys.delta.size
-    cdef uint64_t stable
-    for i in range(keys.head.size):
-        stable = vector_get(keys.key_horizon(), keys.head.rows[i].origin)
-        if stable < keys.head.rows[i].context and <int64_t>(stable >> 16) < lagging_ms:
-            limit = ENDED_STATE_BYTES_MAX
-    # It must not make a transaction too large.
-    return limit if used + limit <= GROUP_BYTES_LIMIT // 2 else <size_t>INLINE_STATE_BYTES_MAX
+cdef uint64_t _cut_of_expired(const Head* head, uint64_t timestamp) noexcept nogil:
+    """The cut that hides all of an expired key. A clock that is ahead may have dated some writes after the deadline."""
+    cdef uint64_t newest = max(newest_addition(head), 0 if head.tombstone else head.dot.timestamp)
+    return min(max(timestamp_at(head_deadline(head)), newest + 1), timestamp)
 
 
-cdef bint _may_fit_ended_state(const Head* head, size_t size_max) noexcept nogil:
-    cdef uint64_t size = head.value.size
-    cdef int i
-    for i in range(head.collection_count):
-        size += head.collections[i].count * sizeof(Dot)
-    return size < size_max
+cdef void _plan_ttl(Keyspace keys, int64_t deadline, LifetimePlan* plan) noexcept nogil:
+    """Give the current lifetime a deadline; 0: none."""
+    cdef const Lifetime* life = &keys.head.lifetime
+    cdef const TtlEntry* seen
+    cdef int64_t before = head_deadline(&keys.head)
+    cdef size_t i
+    plan.actions |= REPLACES_ENTRIES | ADDS_ENTRY
+    plan.entry.until = deadline or INT64_MAX
+    if not _may_get_other_writers(keys):
+        plan.actions &= ~ADDS_ENTRY if deadline == 0 and life.cut == 0 else -1
+        return
+    plan.entry.since = min(life.since or _oldest_write(keys), plan.entry.since)
+    plan.entry.follows_writes = _has_unstable_writes(keys)
+    # Whoever misses this entry may go on writing under the longer TTL.
+    if max(before, life.spare) > plan.entry.until:
+        plan.entry.spare = max(before, life.spare)
+    for i in range(keys.head.record.count if life.ends_late_writes else 0):
+        seen = &keys.head.record.entries[i]
+        if seen.ends_late_writes and not vector_covers(keys.key_horizon(), seen.dot.origin, seen.dot.timestamp):
+            plan.entry.ends_late_writes = True
 
 
-cdef int put_ended_state(Keyspace keys, Buffer* into) noexcept nogil:
-    cdef Head copy
-    if not _is_state_needed(keys):
+cdef void _plan_value(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
+    """A SET or a replacement, whose TTL is its own."""
+    cdef const Head* head = &keys.head
+    cdef bint is_shared = _may_get_other_writers(keys)
+    plan.removes_hidden = True
+    # Consensus has ordered a SERIAL write after all older TTLs, seen or not.
+    cdef bint may_keep = intent.sets and not (keys.expired or keys.is_serial)
+    if may_keep and intent.deadline and intent.deadline == head_deadline(head):
+        _plan_ttl(keys, intent.deadline, plan)
+        if is_shared:
+            plan.actions |= KEEPS_TTL
+            plan.born = birth_of_value(head)
+        return
+    # A plain SET makes other entries stale without naming them, so it never waits for a third region's log.
+    plan.lists_entries = not is_shared or intent.replaces or keys.yields_in(keys.loaded_key())
+    plan.entry.until, plan.entry.cut = intent.deadline, 0
+    if keys.expired and takes_updates(keys) and has_other_writers(keys):
+        plan.entry.cut = _cut_of_expired(head, intent.dot.timestamp)
+    plan.actions = REPLACES_ENTRIES * (head_deadline(head) != 0 or head.record.count != 0)
+    if plan.entry.until or plan.entry.cut:
+        plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
+    if is_shared and (
+        plan.actions & ADDS_ENTRY or head.record.count > (find_ttl_entry(head, keys.own_origin) != NULL)
+        or intent.replaces
+    ):
+        plan.actions |= BEGINS_VALUE
+
+
+cdef void _plan_delete(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
+    plan.removes_hidden = True
+    # A delete that repeats the TTL leaves the entries to the updates that survive it.
+    if not intent.gives_ttl and keys.head.has_record and head_deadline(&keys.head):
+        plan.actions = REPLACES_ENTRIES | BEGINS_VALUE * _may_get_other_writers(keys)
+
+
+cdef void _plan_removal(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
+    """The removal of an expired key. Unless it is stable, concurrent updates must end with the key."""
+    plan.actions, plan.removes_hidden = REPLACES_ENTRIES | ADDS_ENTRY, True
+    plan.entry.is_removal = True
+    if keys.expired and _may_get_other_writers(keys):
+        plan.entry.cut = _cut_of_expired(&keys.head, intent.dot.timestamp)
+
+
+cdef void _plan_creation(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
+    """The first write of a key that is missing, empty or expired."""
+    cdef const Head* head = &keys.head
+    cdef bint has_expired = keys.expired and intent.ends_ttl
+    cdef bint was_removed = head.record.count != 0 and head.record.entries[head.record.count - 1].is_removal
+    # Siblings share one TTL, so one without any must keep the key.
+    plan.entry.until = intent.deadline or (INT64_MAX if intent.sets_sibling and intent.gives_ttl else 0)
+    if has_expired and _may_get_other_writers(keys):
+        plan.entry.cut = _cut_of_expired(head, intent.dot.timestamp)
+    if (head_evicted(head) or not (has_expired and head_kind(head))) and not was_removed and has_other_writers(keys):
+        # A client or an eviction has emptied the key, and a concurrent TTL was meant for the old content.
+        plan.born = _newest_unstable_update(keys, 0)
+    if plan.born:
+        plan.entry.basis, plan.removes_hidden = intent.dot.timestamp, True
+    if plan.born or plan.entry.cut or plan.entry.until:
+        plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
+    elif head.record.count or intent.ends_ttl:
+        plan.actions = REPLACES_ENTRIES
+
+
+cdef bint _joins_count(Keyspace keys, const Intent* intent) noexcept nogil:
+    """Whether this is the origin's first increment of another region's key, whose TTL may be on its way."""
+    cdef const Head* head = &keys.head
+    cdef const Row* own = rows_find(head.rows, head.size, keys.own_origin)
+    cdef bint is_persistent = head.lifetime.end == UINT64_MAX
+    if head_deadline(head) or is_persistent or find_ttl_entry(head, keys.own_origin) != NULL:
+        return False
+    if intent.counts_string and own != NULL and row_live(own):
+        return False
+    if not intent.counts_string and own != NULL and own.context > max(head.lifetime.cut, head.record.born):
+        if not vector_covers(keys.key_horizon(), own.origin, own.context):
+            return False
+    return _newest_unstable_update(keys, keys.own_origin) != 0 and has_other_writers(keys)
+
+
+cdef void _plan_update(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
+    """A write of a key that exists, which says nothing of the TTL."""
+    cdef const TtlEntry* own = find_ttl_entry(&keys.head, keys.own_origin)
+    cdef int64_t deadline = head_deadline(&keys.head)
+    if deadline and keys.head.has_record and intent.dot.timestamp >= timestamp_at(deadline):
+        _plan_ttl(keys, deadline, plan)     # or it would pass for a write that has missed the TTL
+    elif intent.writes and own != NULL and is_counting_mark(own):
+        plan.actions, plan.lists_entries = REPLACES_ENTRIES, False
+    elif not intent.writes and _joins_count(keys, intent):
+        # A rate limiter sets its TTL once. Late increments must not make it permanent.
+        plan.actions, plan.lists_entries, plan.entry.ends_late_writes = REPLACES_ENTRIES | ADDS_ENTRY, False, True
+
+
+cdef int _put_plan(Keyspace keys, const LifetimePlan* plan) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef bint lists = plan.lists_entries and plan.actions & REPLACES_ENTRIES
+    cdef bint lists_register = lists and register_deadline(head) != 0
+    cdef size_t i, count = head.record.count - (find_ttl_entry(head, keys.own_origin) != NULL) if lists else 0
+    keys.encoded.size = 0
+    cdef int status = put_ttl_entry(&keys.encoded, &plan.entry) if plan.actions & ADDS_ENTRY else Status.OK
+    status = status or put_u8(&keys.delta, PART_LIFETIME) or put_u8(&keys.delta, <uint8_t>plan.actions)
+    status = status or put_varint(&keys.delta, plan.born) or put_slice(&keys.delta, buffer_slice(&keys.encoded))
+    status = status or put_varint(&keys.delta, count + lists_register)
+    for i in range(head.record.count if lists else 0):
+        if head.record.entries[i].dot.origin != keys.own_origin:
+            status = status or put_dot(&keys.delta, head.record.entries[i].dot)
+    return status or (put_dot(&keys.delta, head.expiry_dot) if lists_register else <int>Status.OK)
+
+
+cdef inline bint _may_need_lifetime(Keyspace keys, const Change* change) noexcept nogil:
+    """Spares most updates of keys without a TTL the parsing of their parts. A TTL comes last, or with a register."""
+    cdef size_t size = change.parts.size
+    if keys.head.has_record or keys.head.has_expiry or keys.head.size > (head_kind(&keys.head) != 0):
+        return True
+    if keys.head.size and keys.head.rows[0].origin != keys.own_origin:
+        return True
+    return size >= EXPIRY_PART_BYTES and (
+        change.parts.data[0] == PART_REGISTER or change.parts.data[size - EXPIRY_PART_BYTES] == PART_EXPIRY
+    )
+
+
+cdef int put_lifetime(Keyspace keys) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef LifetimePlan plan
+    cdef Intent intent
+    cdef Change change
+    if not _writes_entries(keys) or change_parse(buffer_slice(&keys.delta), &change) < 0:
         return Status.OK
-    cdef size_t limit = _ended_state_limit(keys)
-    cdef int status = 1
-    if _may_fit_ended_state(&keys.head, limit):
-        head_init(&copy)
-        status = _put_ended_head(keys, &copy, into) or encode_elements(keys, into, NULL, limit, ELEMENT_KINDS)
-        head_free(&copy)
-    if status > 0 or (status == 0 and into.size > limit):
-        into.size = 0
-        status = _put_unstable_elements(keys, into, limit)
-    if status:
-        into.size = 0
-    return min(status, 0)
+    if change.flags or not _may_need_lifetime(keys, &change):
+        return Status.OK
+    _read_intent(&change, &intent)
+    if intent.is_finished:
+        return Status.OK
+    cdef bint adds = intent.sets or intent.writes or intent.counts
+    memset(&plan, 0, sizeof(plan))
+    plan.lists_entries, plan.entry.dot, plan.entry.cut = True, change.dot, head.lifetime.cut
+    plan.entry.since = plan.entry.basis = change.dot.timestamp
+    if _may_get_other_writers(keys):
+        plan.entry.basis = min(_seen_births(keys), change.dot.timestamp)
+
+    if intent.ends_ttl and not adds:
+        _plan_removal(keys, &intent, &plan)
+    elif intent.replaces or (intent.sets and not intent.ends_ttl):
+        _plan_value(keys, &intent, &plan)
+    elif intent.deletes:
+        _plan_delete(keys, &intent, &plan)
+    elif adds and (intent.ends_ttl or not head_kind(head)):
+        _plan_creation(keys, &intent, &plan)
+        plan.actions |= BEGINS_VALUE * intent.sets
+    elif intent.gives_ttl:
+        _plan_ttl(keys, intent.deadline, &plan)
+        plan.entry.is_evicted = intent.evicts
+    elif adds:
+        _plan_update(keys, &intent, &plan)
+
+    cdef int status = Status.OK
+    if plan.removes_hidden and head_hides_writes(head):
+        status = _put_hidden_parts(keys, not (intent.sets or intent.deletes))
+    if plan.actions or (head.has_record and intent.gives_ttl and not register_deadline(head)):
+        status = status or _put_plan(keys, &plan)
+    return status
+
+
+cdef uint64_t _seen_births(Keyspace keys) noexcept nogil:
+    """A timestamp up to which this store has seen the values of the loaded key, also those that it has collected."""
+    cdef const Head* head = &keys.head
+    cdef uint64_t basis = max(stamp_basis(keys, buffer_slice(&keys.key), True), head.lifetime.basis)
+    return max(basis, head.rank or head.dot.timestamp) if head.has_register else basis
+
+
+cdef int _put_hidden_parts(Keyspace keys, bint with_register) noexcept nogil:
+    cdef bint ends = with_register and keys.head.hides_register
+    return (put_register_end(&keys.delta, &keys.head) if ends else <int>Status.OK) or put_hidden_removals(keys)
+
+
+cdef int drop_hidden_writes(Keyspace keys) noexcept nogil:
+    cdef LifetimePlan plan
+    memset(&plan, 0, sizeof(plan))
+    plan.actions = DROPS_HIDDEN
+    return delta_begin(keys) or _put_hidden_parts(keys, True) or _put_plan(keys, &plan) or delta_end(keys)

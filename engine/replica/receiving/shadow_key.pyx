@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_CLEAR, Change, Part, change_parse, part_next
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
-from everwrite.crdt.state cimport ELEMENT_KINDS, KIND_LAST, head_context_dict, head_decode, head_find
+from everwrite.crdt.state cimport ELEMENT_KINDS, KIND_LAST, KIND_STRING, head_context_dict, head_decode, head_find
 from everwrite.keys.changes.change_log cimport ChangeLog, ClockBound
 from everwrite.keys.delete_wins cimport forget_stable_delete
 from everwrite.keys.elements cimport SWEPT_ELEMENT_COST, spell_out_context, sweep_some
@@ -16,6 +16,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.packing cimport choose_packing, own_pack
 from everwrite.keys.swept cimport offer_sweep, withdraw_sweep
+from everwrite.keys.ttl.hidden_writes cimport align_with_state
 from everwrite.replica.log.frame_iterator cimport LogFrame, next_change, open_frame
 from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.receiving.watched_lsm cimport WatchedLsm
@@ -161,6 +162,8 @@ cdef class ShadowKey:
         """Start on the next kind that either side has. After the last one, join the heads."""
         cdef Keyspace shadow = self.shadow
         cdef int status
+        if self.kind <= KIND_STRING:
+            check(align_with_state(shadow))
         while self.kind < KIND_LAST:
             self.kind += 1
             if ELEMENT_KINDS >> self.kind & 1 and (

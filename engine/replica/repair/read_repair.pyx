@@ -14,7 +14,6 @@ from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_free, vecto
 from everwrite.crdt.state cimport MAX_KEY, SPACE_USER, ContextWalk, Row, context_next, context_walk, rows_find
 from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.elements cimport encode_state
-from everwrite.keys.ttl.ended_states cimport has_ends_apart
 from everwrite.replica.repair.state_parts cimport encode_small_state, snapshot_parts
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
@@ -209,8 +208,6 @@ cdef bint _is_large(Store store) noexcept nogil:
     """Whether the loaded key's state is large."""
     cdef uint64_t elements = 0
     cdef int i
-    if has_ends_apart(&store.keyspace.head):
-        return True     # each may have many megabytes, which the head does not tell
     for i in range(store.keyspace.head.collection_count):
         elements += store.keyspace.head.collections[i].count
     return elements > LARGE_ELEMENTS or store.keyspace.head.value.size > <size_t>LARGE_VALUE_BYTES

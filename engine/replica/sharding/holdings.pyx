@@ -12,6 +12,7 @@ from everwrite.crdt.digest cimport LEAF_BITS, DigestKey, digest_key, head_item, 
 from everwrite.crdt.partitions cimport PartitionSet, leaf_set_has, leaf_set_put
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_USER, collection_key, head_deadline, head_kind,
+    head_partial_deadline,
 )
 from everwrite.keys.changes.key_changes cimport KeyChange
 from everwrite.keys.keyspace cimport Keyspace
@@ -80,8 +81,8 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
     place = digest_key(buffer_slice(&keys.key))
     if deadline:
         status = index_expiry(keys, deadline, 0, 0)
-    if status >= 0 and keys.head.field_deadline:
-        status = index_expiry(keys, keys.head.field_deadline, 0, 0)
+    if status >= 0 and head_partial_deadline(&keys.head):
+        status = index_expiry(keys, head_partial_deadline(&keys.head), 0, 0)
     buffer_init(&prefix)
     for space in range(SPACE_ELEMENT, SPACE_FIELD_EXPIRY + 1):
         # Of a head without collections nothing else has entries.

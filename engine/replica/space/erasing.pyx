@@ -6,25 +6,22 @@ the cut of the stores that have none.
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.change cimport PART_HEAD, REGISTER_TOMBSTONE, Part, part_next, put_register
+from everwrite.crdt.change cimport REGISTER_TOMBSTONE, put_register
 from everwrite.crdt.clock cimport vector_dict
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end
 from everwrite.crdt.state cimport (
-    KIND_LAST, SPACE_USER, Element, Head, Row, element_decode, head_context_dict, head_deadline, head_decode, head_kind,
-    head_live_kinds, row_live,
+    KIND_LAST, SPACE_USER, Element, Head, Row, head_context_dict, head_count, head_deadline, head_hides_writes,
+    head_kind, head_live_kinds, head_ttl_dot,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_resets
 from everwrite.keys.generic cimport op_delete
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.ended_states cimport load_ended_state
-from everwrite.keys.ttl.lifetime_writes cimport record_delete
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, empty_slice, reader_of, slice_of
+from everwrite.util.coding cimport Slice, empty_slice, slice_of
 from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.clock import covers, merge
@@ -84,13 +81,14 @@ cdef bint _precedes_cut(dict cuts, uint64_t origin, uint64_t timestamp) except -
 cdef bint _rows_are_old(dict cuts, const Row* rows, size_t count) except -1:
     cdef size_t i
     for i in range(count):
-        if row_live(&rows[i]) and _precedes_cut(cuts, rows[i].origin, rows[i].counter):
+        if rows[i].counter > rows[i].floor and _precedes_cut(cuts, rows[i].origin, rows[i].counter):
             return True
     return False
 
 
 cdef bint _string_is_old(dict cuts, const Head* head) except -1:
-    if head.has_register and not head.tombstone and _precedes_cut(cuts, head.dot.origin, head.dot.timestamp):
+    cdef bint has_value = head.has_register and (head.hides_register or not head.tombstone)
+    if has_value and _precedes_cut(cuts, head.dot.origin, head.dot.timestamp):
         return True
     return _rows_are_old(cuts, head.rows, head.size)
 
@@ -103,38 +101,17 @@ cdef bint _element_is_old(dict cuts, const Element* element) except -1:
     return _rows_are_old(cuts, element.rows, element.row_count)
 
 
-cdef bint _ends_are_old(Keyspace keys, dict cuts) except -1:
-    """Whether the loaded key's lifetime record keeps an old write of an ended lifetime."""
-    cdef LifetimeEnd end
-    cdef Reader parts
-    cdef Part part
-    if not keys.head.has_lifetimes:
-        return False
-    cdef Reader ends = reader_of(buffer_slice(&keys.head.lifetimes.ends))
-    while next_lifetime_end(&ends, &end):
-        if end.is_apart:
-            check(load_ended_state(keys, end.dot, &end.state))
-        parts = reader_of(end.state)
-        while part_next(&parts, &part) == 1:
-            if part.tag == PART_HEAD:
-                if head_decode(&keys.theirs, part.value) < 0 or _string_is_old(cuts, &keys.theirs):
-                    return True
-            elif element_decode(&keys.their_element, part.value) < 0 or _element_is_old(cuts, &keys.their_element):
-                return True
-    return False
-
-
 cdef bint _head_is_old(Keyspace keys, dict cuts) except -1:
     cdef int kind
     if _string_is_old(cuts, &keys.head):
         return True
     if head_deadline(&keys.head) and not head_kind(&keys.head):
-        if _precedes_cut(cuts, keys.head.expiry_dot.origin, keys.head.expiry_dot.timestamp):
+        if _precedes_cut(cuts, head_ttl_dot(&keys.head).origin, head_ttl_dot(&keys.head).timestamp):
             return True
     for kind in range(KIND_LAST + 1):
-        if head_live_kinds(&keys.head) >> kind & 1 and _elements_are_old(keys, kind, cuts):
+        if head_count(&keys.head, kind) and _elements_are_old(keys, kind, cuts):
             return True
-    return _ends_are_old(keys, cuts)
+    return False
 
 
 cdef bint _elements_are_old(Keyspace keys, int kind, dict cuts) except -1:
@@ -164,9 +141,9 @@ def delete_if_old(Store store not None, bytes key not None, dict cuts not None):
     existed = store._check(op_delete(keys, name)) > 0
     store._check(keys.begin(name))
     # A delete keeps TTLs for concurrent updates, and these would keep the name until they pass.
-    if head_deadline(&keys.head) or head_live_kinds(&keys.head) or _ends_are_old(keys, cuts):
+    if head_deadline(&keys.head) or head_live_kinds(&keys.head):
         store._check(delta_begin(keys) or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice()))
-        store._check(put_resets(keys) or record_delete(keys, 0) or delta_end(keys))
+        store._check(put_resets(keys) or delta_end(keys))
     return existed
 
 
@@ -208,7 +185,7 @@ def purge_tombstones(Store store not None, list names not None, uint64_t until):
                 continue
             context = head_context_dict(&keys.head)
             is_alive = head_kind(&keys.head) or head_live_kinds(&keys.head) or head_deadline(&keys.head)
-            if is_alive or max(context.values(), default=0) > until:
+            if is_alive or head_hides_writes(&keys.head) or max(context.values(), default=0) > until:
                 newer.append(name)
             elif covers(vector_dict(keys.background()), context):
                 settled.append(name)

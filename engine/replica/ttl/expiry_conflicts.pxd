@@ -1,8 +1,4 @@
-"""Schedules the repairs of conflicts between the end of a key's lifetime elsewhere and this store's updates.
-
-A write to an expired key starts a new lifetime at once, and removes what its replica has seen of the old one. A delete
-replaces the TTL, too. lifetime_conflicts.pxd finds the conflicts in the joined state, and unrecorded_conflicts.pxd
-those with changes of release 0.5. The repairs of field_conflicts.pxd and renumbering_repairs.pxd use the same queues.
+"""Schedules the repairs of field_conflicts.pxd and renumbering_repairs.pxd, and that of a hidden bounded counter.
 
 Only a store that has updated the key repairs, with ordinary changes of its own. A repair that could
 override the writer's later changes waits until its backlog has arrived.
@@ -25,13 +21,8 @@ cdef class ExpiryConflicts:
     cdef bint has_urgent
     cdef RepairTable due
     cdef RepairTable waiting            # for the backlogs of their `writers`
-    cdef RepairTable watched            # extensions that some replica has missed, and that have nothing to restore
     cdef readonly bint has_more         # the last `repair` has stopped among repairs that found nothing to do
-    cdef bint watching                  # there may be such an extension in `watched` or `waiting`
-    cdef bint has_lapses                # there may be a `Lapse` in `due` or `waiting`
     cdef bint has_noted_fields          # there may be `NotedFields` in `waiting`
-    cdef dict restored                  # recent LostTtl repairs, by the timestamp of their update
-    cdef uint64_t newest_restored
     cdef dict progress                  # by origin: its applied timestamp, and when that last moved (Unix ms)
 
     # As `merge.apply_change`, and queues the repair that the change calls for.
@@ -42,19 +33,12 @@ cdef class ExpiryConflicts:
 
     cdef int queue(self, object repair) except -1
     cdef int queue_urgent(self, object repair) except -1
-    cdef object find_extension(self)                    # the loaded key's watched `Extension`, or None
-    cdef int keep_extension(self, object repair) except -1      # after a change of it
-    # Before a delta is merged: do not write back the elements that it removes or replaces on purpose.
-    # `only_ended`: unless it names only writes that the key still has.
-    cdef int forget_removed(self, const Change* change, bint only_ended) noexcept with gil
     cdef int fail(self, object error) noexcept          # for native callers, which take no exception
 
     cdef int _queue_renumbering(self, const Change* change) noexcept with gil
     cdef int _run(self, object repair) except -1
     cdef int _start(self, object repair) except -1
     cdef int _run_first(self, RepairTable table, bint wait, int limit) except -2
-    cdef int _settle_ttl(self, bytes key) except -1
-    cdef int _unwatch_stable(self, int limit) except -1
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1
 
     cdef inline int after_frame(self, int status) noexcept nogil:

@@ -2,25 +2,19 @@
 
 from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
-from everwrite.crdt.change cimport CHANGE_FULL_STATE, ELEMENT_WRITE, PART_ELEMENT, Change, Part, change_parse, part_next
-from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, ELEMENT_WRITE, Change, change_parse
 from everwrite.crdt.state cimport KIND_BOUNDED, USED_NAME
 from everwrite.keys.conflicts cimport increments_hide_bound
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
-from everwrite.replica.ttl.expiry_repairs cimport LostTtl, Repair, checked, copied, is_own, last_own_update
-from everwrite.replica.ttl.extensions cimport Extension
-from everwrite.replica.ttl.field_conflicts cimport NotedFields, find_noted_fields, follow_fields
-from everwrite.replica.ttl.lapses cimport Lapse, find_lapse
-from everwrite.replica.ttl.lifetime_conflicts cimport is_recorded, merge_recorded
+from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, copied, is_own
+from everwrite.replica.ttl.field_conflicts cimport follow_fields
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber, renumbering_repair
 from everwrite.replica.ttl.repair_table cimport RepairTable
-from everwrite.replica.ttl.survivor_ttls cimport SurvivorsTtl, lags_repair, may_need_other_ttl
-from everwrite.replica.ttl.unrecorded_conflicts cimport merge_unrecorded
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
+from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
 
 from everwrite.errors import ReadOnlyError, TooLargeError
@@ -28,7 +22,6 @@ from everwrite.errors import ReadOnlyError, TooLargeError
 cdef enum:
     QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
     VISITS_PER_UPDATE = 4        # a step also ends after so many repairs that find nothing to do
-    WATCHED_MAX = 10000          # for a store that never raises its horizon
 
 
 cdef class _HiddenBound(Repair):
@@ -64,7 +57,6 @@ cdef class ExpiryConflicts:
         self.keys = keys
         self.enabled = True
         self.urgent = []
-        self.restored = {}
         self.progress = {}
 
     def __len__(self):
@@ -73,7 +65,7 @@ cdef class ExpiryConflicts:
     @property
     def memory_bytes(self):
         """What the queued repairs take in memory."""
-        return 0 if self.due is None else self.due.held_bytes + self.waiting.held_bytes + self.watched.held_bytes
+        return 0 if self.due is None else self.due.held_bytes + self.waiting.held_bytes
 
     cdef int apply(self, Slice body) noexcept nogil:
         cdef Change change
@@ -94,7 +86,7 @@ cdef class ExpiryConflicts:
             return merge_change(self.keys, &change)
         if self.keys.head.collection_count and (status := follow_fields(self, self.keys, &change)) < 0:
             return status
-        status = merge_recorded(self, &change) if is_recorded(self, &change) else merge_unrecorded(self, &change)
+        status = merge_change(self.keys, &change)
         if status >= 0 and self.keys.head.collection_count and increments_hide_bound(&self.keys.head):
             return _queue_hidden_bound(self)
         return status
@@ -118,46 +110,6 @@ cdef class ExpiryConflicts:
         self.has_urgent = True
         return 0
 
-    cdef object find_extension(self):
-        if not self.watching:
-            return None
-        key = copied(self.keys.loaded_key())
-        for repair in self.watched.get(key) or self.waiting.get(key):
-            if type(repair) is Extension and (<Extension>repair).is_watched:
-                return repair
-        return None
-
-    cdef int keep_extension(self, object repair) except -1:
-        """Other replicas may end the same lifetime, until all have seen the extension."""
-        cdef Extension extension = repair
-        _open_tables(self)
-        if extension.is_watched:
-            for other in self.waiting.get(extension.key):
-                if other is not repair and type(other) is Extension:
-                    (<Extension>other).is_watched = False
-            self.watched.put(extension.key, [] if extension.writers else [repair])
-            self.watching = True
-        # With a horizon, `_unwatch_stable` ends the watch. Ending it sooner can lose content or undo a removal.
-        while len(self.watched) > WATCHED_MAX and self.keys.horizon.base.size == 0:
-            self.watched.put(self.watched.first(), [])
-        return self.queue(repair) if extension.writers else 0
-
-    cdef int forget_removed(self, const Change* change, bint only_ended) noexcept with gil:
-        cdef Reader r = reader_of(change.parts)
-        cdef Part part
-        cdef Extension repair
-        try:
-            repair = self.find_extension()
-            if repair is None:
-                return Status.OK
-            while part_next(&r, &part) == 1:
-                if part.tag == PART_ELEMENT and part.kind == repair.kind:
-                    repair.forget(self.keys, &part, only_ended)
-            return Status.OK
-        except BaseException as error:
-            # Native callers take no exception.
-            return self.fail(error)
-
     cdef int _queue_renumbering(self, const Change* change) noexcept with gil:
         try:
             repair = renumbering_repair(self.keys, change)
@@ -173,35 +125,18 @@ cdef class ExpiryConflicts:
         cdef int made = 0
         checked(self.keys, self.keys.begin(bytes_slice((<Repair>repair).key)))
         (<Repair>repair).is_unfinished = False
-        cdef Lapse lapse = find_lapse(self) if type(repair) is SurvivorsTtl else None
-        cdef NotedFields noted = find_noted_fields(self) if type(repair) is SurvivorsTtl else None
         try:
             # Without a head the key's partition has moved away.
             if self.keys.head.size or self.keys.head.collection_count:
                 made = (<Repair>repair).run(self.keys)
         except TooLargeError:
             pass    # it can never be logged, and must not block the queue
-        # The notes stay valid, because no client has made this update.
-        if made and noted is not None:
-            noted.updated = last_own_update(self.keys)
-        if made and lapse is not None:
-            lapse.before.updated = last_own_update(self.keys)
-            lapse.decide(self.keys)
-        if made and type(repair) is LostTtl:
-            self.newest_restored = self.keys.head.expiry_dot.timestamp
-            self.restored[self.newest_restored] = repair
-            if len(self.restored) > 2 * WATCHED_MAX:
-                self.restored = dict(list(self.restored.items())[WATCHED_MAX:])
         return made
 
     cdef int _start(self, object repair) except -1:
-        """As `_run`, and queues the other steps. A new search for survivors replaces an earlier one."""
+        """As `_run`, and queues the other steps."""
         cdef int made = self._run(repair)
         if (<Repair>repair).is_unfinished:
-            _open_tables(self)
-            key = (<Repair>repair).key
-            if type(repair) is SurvivorsTtl:
-                self.due.put(key, [each for each in self.due.get(key) if type(each) is not SurvivorsTtl])
             self.queue(repair)
         return made
 
@@ -222,7 +157,7 @@ cdef class ExpiryConflicts:
         cdef int step, made = 0
         cdef int64_t visits = <int64_t>VISITS_PER_UPDATE * limit if wait else INT64_MAX
         self.has_more = False
-        if self.due is None or not (self.watching or len(self)):
+        if len(self) == 0:
             return 0
         with nogil:
             self.keys.lock()
@@ -231,11 +166,9 @@ cdef class ExpiryConflicts:
                 while made < limit and visits and (step := self._run_first(table, wait, limit)) >= 0:
                     made, visits = made + step, 0 if wait and self.has_more else visits - 1
             self.has_more = visits == 0
-            self._unwatch_stable(limit)
             if len(self.waiting) == 0:
                 self.progress.clear()
                 self.has_noted_fields = False
-            self.has_lapses &= len(self) != 0
         finally:
             self.keys.unlock()
         return made
@@ -253,33 +186,7 @@ cdef class ExpiryConflicts:
             self.has_more = True
             return max(made, limit) if made else 0
         table.put(key, repairs[1:])
-        if type(repair) is Extension:
-            repair.writers = {}
-            (<Extension>repair).content.clear()
-            (<Extension>repair).restarts.clear()
-            self.keep_extension(repair)
-        return made + self._settle_ttl(key) if type(repair) in (Lapse, Extension) else made
-
-    cdef int _settle_ttl(self, bytes key) except -1:
-        """The backlog and the repair may have changed which writes survive."""
-        checked(self.keys, self.keys.begin(bytes_slice(key)))
-        if not self.keys.head.has_lifetimes or lags_repair(self.keys) or not may_need_other_ttl(self.keys):
-            return 0
-        cdef SurvivorsTtl repair = SurvivorsTtl()
-        repair.key = key
-        return self._start(repair)
-
-    cdef int _unwatch_stable(self, int limit) except -1:
-        cdef Extension oldest
-        for _ in range(limit):
-            if (key := self.watched.first()) is None:
-                break
-            oldest = self.watched.get(key)[0]
-            if not vector_covers(&self.keys.horizon.base, oldest.ttl.origin, oldest.ttl.timestamp):
-                break
-            self.watched.put(key, [])
-        self.watching = len(self.watched) != 0 or len(self.waiting) != 0
-        return 0
+        return made
 
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1:
         """Whether the updates that the store of `origin` had made by `since_ms` have arrived, or it sends no more."""
@@ -302,5 +209,5 @@ cdef int _open_tables(ExpiryConflicts conflicts) except -1:
     """The keyspace has no map yet when it gets its `ExpiryConflicts`."""
     if conflicts.due is None:
         lsm = conflicts.keys.lsm
-        conflicts.waiting, conflicts.watched, conflicts.due = RepairTable(lsm), RepairTable(lsm), RepairTable(lsm)
+        conflicts.waiting, conflicts.due = RepairTable(lsm), RepairTable(lsm)
     return 0

@@ -7,12 +7,10 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport Element, Head
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
 cdef enum:
-    CHANGE_BYTES = 1 << 20       # a larger repair is split into several changes
     LATE_MS = 2000               # an older change is part of a backlog
 
 
@@ -28,44 +26,24 @@ cdef class Repair:
 
 cdef class Leftovers(Repair):
     cdef object parts            # a `ScratchMap`: by its number, the encoded parts of each change
-    cdef bint is_recorded        # the removal is an end in the lifetime record
-    cdef Dot ttl                 # these three as in a `LifetimeEnd`
-    cdef Dot previous
-    cdef bytes state
     cdef Dot deleted             # the key's newest winning delete at the time of the plan
 
     cdef bint is_defeated(self, Keyspace keys) noexcept     # by a winning delete since then
     cdef int plan(self, Keyspace keys, changes) except -1     # the number of `changes`
 
 
-cdef class LostTtl(Repair):
-    cdef int64_t deadline        # 0: none
-    cdef int64_t original        # of this store's updates
-    cdef Dot deleted
-    cdef Dot followed            # the newest change of the TTL that `deadline` includes
-
-
-cdef bint has_own_ttl(Keyspace keys) noexcept nogil
-cdef bint outlives(const Head* head, Dot ended) noexcept nogil
 cdef bint load_their_head(Keyspace keys, const Change* change) noexcept nogil   # of a full state, into `keys.theirs`
 # Some of the `entries_of` a collection from the name `start` on, and the name of the next one or None.
 cdef tuple page_of_entries(Keyspace keys, int kind, bytes start)
-cdef bint has_write(const Element* element, Dot dot) noexcept nogil
 
 cdef uint64_t last_own_update(Keyspace keys) noexcept nogil     # its timestamp; 0: it is stable, or there is none
 cdef bint has_unstable_updates(Keyspace keys) noexcept nogil     # of this store
 
-# Whether the loaded key's value has updates of this store that survived a DEL or SET. Load the key again afterwards.
-cdef bint shows_survivors(Keyspace keys, Dot deleted) except -1
 cdef list own_increment_removals(Keyspace keys, list names)
 
 
 cdef inline bint is_own(Keyspace keys, uint64_t origin) noexcept nogil:
     return origin >> 16 == keys.own_origin >> 16
-
-
-cdef inline bint is_new_update(Keyspace keys, Dot dot) noexcept nogil:
-    return keys.key_context(dot.origin) < dot.timestamp
 
 
 cdef inline bint is_late(Keyspace keys, const Change* change) noexcept nogil:

@@ -11,7 +11,7 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, vector_dict
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.state cimport (
-    Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode, row_live,
+    Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode, head_ttl_dot, row_live,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
@@ -219,8 +219,8 @@ cdef void _plan_for_state(Keyspace keys, const Change* change, MovedItems repair
     mine = Side(_live_elements(keys, repair.kind, entries_of(keys, repair.kind)), context)
     theirs = Side(_live_elements(keys, repair.kind, entries), head_context_dict(head))
     deletes = []
-    # An override and the repair of an expiry also write old positions again, and both set the TTL.
-    if keys.head.has_register and not (head.has_expiry and _is_unseen(keys, head.expiry_dot)):
+    # An override also writes old positions again, and sets the TTL.
+    if keys.head.has_register and not _is_unseen(keys, head_ttl_dot(head)):
         deletes.append((keys.head.dot.origin, keys.head.dot.timestamp))
     plan = StatePlan(
         mine, theirs, lambda origin: is_own(keys, origin),

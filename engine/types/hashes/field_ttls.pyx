@@ -11,7 +11,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport marks_field_ends
+from everwrite.keys.ttl.lifetime_writes cimport has_other_writers
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport Slice, empty_slice, slice_of, store_u64
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
@@ -163,7 +163,7 @@ cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogi
     cdef int64_t status = keys.load_element(KIND_MAP, field)
     if status > 0:
         status = _loaded_deadline(keys, field)
-    if status > 0 and not is_stable and marks_field_ends(keys):
+    if status > 0 and not is_stable and has_other_writers(keys):
         status = _load_with_end_mark(keys, field)
     if status > 0:
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)

@@ -10,9 +10,8 @@ from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.state cimport (
     BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, Sum, element_free, element_init,
-    head_count, head_deadline, head_expired, rows_sum, show, wide_t,
+    head_count, head_deadline, head_expired, register_deadline, rows_sum, show, wide_t,
 )
-from everwrite.crdt.ttl.lifetimes cimport shows_missed_ttl
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
@@ -366,16 +365,13 @@ cdef uint64_t _fold_rank(Keyspace keys) noexcept nogil:
     cdef size_t i
     for i in range(horizon.size):
         rank = max(rank, horizon.dots[i].timestamp)
-    if head_deadline(&keys.head):
+    if register_deadline(&keys.head):
         rank = min(rank, keys.head.ttls[0].dot.timestamp if keys.head.ttl_count else keys.head.expiry_dot.timestamp)
     return max(rank, keys.head.rank or keys.head.dot.timestamp)
 
 
 cdef int _fold_writes(Keyspace keys, bint stable_only, int64_t restated_ttl) noexcept nogil:
     cdef Slice value
-    # Such a TTL holds only while the delete is the newest write, and no rank lies below it and above the delete.
-    if shows_missed_ttl(&keys.head):
-        restated_ttl = head_deadline(&keys.head)
     cdef int status = delta_begin(keys) or <int>min(_foldable_writes(keys, True, stable_only), 0)
     status = status or min(show_with_bits(keys, &value), 0)
     status = status or put_register(&keys.delta, REGISTER_FOLD, keys.head.dot, value)
@@ -416,8 +412,6 @@ cdef int _fold_if_idle(Keyspace keys, uint64_t* work) noexcept nogil:
         return 0
     if head_expired(&keys.head, keys.clock.now_ms() + IDLE_FOLD_LIFE_MS):
         return 0
-    if shows_missed_ttl(&keys.head):
-        return 0    # the fold would write the TTL, which only a client's update may do
     # The fold is no ordered write, so it must not repeat an update that a takeover could void.
     for i in range(keys.head.size):
         if keys.head.rows[i].context > vector_get(keys.background(), keys.head.rows[i].origin):

@@ -100,9 +100,7 @@ cdef int _set_by_delta(
         else:
             status = put_large_register(keys, value)
     status = status or put_resets(keys)
-    # The register alone would clear the TTL only until a delete replaces it, and survivors would then get the TTL back.
-    cdef bint clears_ttl = keys.writes_lifetimes and not keys.expired and head_deadline(&keys.head) != 0
-    if status == Status.OK and (deadline_ms or clears_ttl):
+    if status == Status.OK and deadline_ms:
         status = put_expiry(&keys.delta, deadline_ms)
     status = status or delta_end(keys)
     return status if status < 0 else 1

@@ -6,7 +6,7 @@ from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, element_counts
-from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, IF_SET, KIND_LAST, Kind, head_count
+from everwrite.crdt.state cimport KIND_LAST, Kind, head_count
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_finish
 from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.data_type cimport DataType
@@ -218,16 +218,11 @@ cdef void _expire(Store store, Call* call, const char* name, bint seconds, bint 
         if current == DEADLINE_NO_KEY or not _expire_allowed(flags, deadline, current):
             reply_integer(call.reply, 0)
             return
-    cdef int bound = IF_GREATER if flags & EXPIRE_GT else IF_LESS if flags & EXPIRE_LT else 0
-    if flags & EXPIRE_NX:
-        bound = IF_FIRST
-    elif flags & EXPIRE_XX and not flags & EXPIRE_GT:
-        bound |= IF_SET
     if call.internal and deadline <= store.clock.now_ms():
         status = op_clear(store.keyspace, call.args[1])     # as in `run_del`
     else:
         # The store takes positive times; whatever is before 1970 is past all the same.
-        status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1, bound)
+        status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1)
     if status == 0 and deadline <= store.clock.now_ms():
         status = delete_unseen(store, call, call.args[1])
     reply_count(call.reply, status, status)

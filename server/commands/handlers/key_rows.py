@@ -24,7 +24,8 @@ _RUN: Final = Native("key_commands")
 _SORT: Final = "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC|DESC] [ALPHA]"
 _CREATES: Final = merges.IF_ABSENT.but("REPLACE", merges.REPLACES)
 _MOVES_KEY: Final = Merge(Outcome.RACE, "Deletes the source and replaces the target; two regions can both do so.")
-_EXPIRE: Final = merges.LAST_TTL.but("GT", merges.GREATEST).but("LT", merges.LEAST)
+_SHORTENS: Final = merges.Merge(merges.Outcome.RACE, "The longer of two shortened TTLs wins.").at(merges.Order.LOCAL)
+_EXPIRE: Final = merges.LONGEST_TTL.but("GT", merges.GREATEST).but("LT", _SHORTENS)
 
 
 def _rename_events(command: Executed) -> list[Event]:
@@ -75,7 +76,7 @@ ROWS: tuple[Row, ...] = (
         syntax="key unix-milliseconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE,
         event=expiry_events),
     Row("persist", 2, "write fast serial quiet_at_zero", "@keyspace", "2.2.0", "Take the expiry off a key",
-        syntax="key", keys=(key(1, "RW update"),), run=_RUN, merge=merges.LAST_TTL),
+        syntax="key", keys=(key(1, "RW update"),), run=_RUN, merge=merges.LONGEST_TTL),
     Row("unlink", -2, "write fast", "@keyspace", "4.0.0", "Delete keys", syntax="key...",
         keys=(key_range(1, -1, 1, "RM delete"),), run=Native("key_commands", "run_del"), split="sum",
         merge=merges.DELETES, event=deletion_events),

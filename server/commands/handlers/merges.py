@@ -85,7 +85,7 @@ REPLACES: Final = Merge(
     Outcome.ORDERED,
     "The newest replacement wins; the conflict journal keeps the loser. Other concurrent local writes survive.",
 )
-LAST_TTL: Final = Merge(Outcome.ORDERED, "The last change of the TTL wins.")
+LONGEST_TTL: Final = Merge(Outcome.ORDERED, "The longest TTL wins.")
 FIELDS: Final = Merge(Outcome.ORDERED, "Writes to different fields all survive; for one field the last writer wins.")
 SCORES: Final = Merge(
     Outcome.ORDERED,

@@ -110,6 +110,7 @@ class RedisServer:
 
     def _follow_version(self, core: Core) -> None:
         version = core.replicator.version.current
+        self.store.enable_lifetime_records(version.release >= Release(0, 7))
         self.access.directory.keeps_histories = version.release >= Release(0, 7)
         hashes = "everwrite,redis" if version.has_old_sketches else "redis,everwrite"
         if self._hash_fields.get("hyperloglog_hashes") != hashes:

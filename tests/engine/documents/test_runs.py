@@ -164,7 +164,7 @@ def test_an_item_counts_once_while_the_removal_of_its_run_is_on_the_way() -> Non
 
 
 @pytest.mark.parametrize("by_state", [False, True])
-def test_the_repair_of_an_expiry_writes_back_only_the_items_that_it_removed(by_state: bool) -> None:
+def test_a_renewal_brings_runs_back_as_they_were(by_state: bool) -> None:
     one, two = replicas(2, {"old": [*range(64)]})
     run(two, pop, "$.old", 0)
     one.expire(KEY, 10)
@@ -172,7 +172,7 @@ def test_the_repair_of_an_expiry_writes_back_only_the_items_that_it_removed(by_s
     one.persist(KEY)
     for edit in ((put, "$.new", [*range(64)]), (increment, "$.*[1]", 5), (put, "$.*[2]", None), (pop, "$.*")):
         run(one, *edit)
-    expected = shown(one)
+    expected, stored = shown(one), elements(one)
     for db in (one, two):
         db.set_time(NOW_MS + 20_000)
     two.map(KEY).increment(b"field")  # a write ends the lifetime at once
@@ -183,8 +183,7 @@ def test_the_repair_of_an_expiry_writes_back_only_the_items_that_it_removed(by_s
     one.repair_expiry(wait=False)
     exchange(one, two)
     assert shown(one) == shown(two) == expected
-    # The containers, the old items, and the new run with its two edited items.
-    assert elements(two) == 3 + 62 + 3
+    assert elements(two) == stored
 
 
 @pytest.mark.slow

@@ -153,17 +153,16 @@ def test_a_copy_with_a_lifetime_record_raises_the_manifest_version(files, peer, 
 
     with open_store(files, 1) as db:
         db.set(b"key").add(damaged := Random(1).randbytes(200))
-        db.expire(b"key", 100)
         follow(peer, db)
-        del peer[b"key"]
+        peer.expire(b"key", 100)
         db.compact_all()
         flip_at(files, min(table_paths(files)), damaged)
         assert stored_version() == manifests.VERSION
         if not is_open:
             db.close()
         assert heal(files, db if is_open else None, peer)
-        assert stored_version() == manifests.VERSION_LIFETIMES
-    assert stored_version() == manifests.VERSION_LIFETIMES
+        assert stored_version() == manifests.VERSION_YIELDING
+    assert stored_version() == manifests.VERSION_YIELDING
 
 
 @pytest.mark.parametrize("seed", range(sized(1, 20)))

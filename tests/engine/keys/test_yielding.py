@@ -281,7 +281,7 @@ def test_a_concurrent_delete_wins_over_a_replacement(three, send):
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_the_latest_ttl_wins_although_its_value_has_lost(three, order):
+def test_a_plain_set_gets_neither_the_ttl_of_a_losing_ordered_one_nor_that_of_the_old_value(three, order):
     home, west, south = three
     home[KEY] = b"old"
     settle(three)
@@ -291,7 +291,7 @@ def test_the_latest_ttl_wins_although_its_value_has_lost(three, order):
     tick(three)
     with ordered(home):
         home.put(KEY, b"ordered", ttl=50)
-    expected = b"plain", shown(home).expiry_ms
+    expected = b"plain", shown(west).expiry_ms
     exchange(*(three[at] for at in order))
     assert [visible(store) for store in three] == [expected] * 3
 

@@ -117,7 +117,7 @@ def test_a_winning_delete_and_its_replay(pair, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_extended", [True, False])
-def test_the_repair_of_an_expiry(pair, is_extended):
+def test_a_write_to_a_key_that_has_expired_elsewhere(pair, is_extended):
     a, b = pair
     a.set(KEY).add(b"first")
     a.expire(KEY, 10)
@@ -131,10 +131,7 @@ def test_the_repair_of_an_expiry(pair, is_extended):
     b.set(KEY).add(b"new")
     with bounded_heap():
         apply_uncommitted(b, a)
-    sizes = [len(a.set(KEY))]
-    while a.repair_expiry(wait=False):
-        sizes.append(len(a.set(KEY)))
-    assert (len(sizes) > 20, sizes[-1]) == (True, COUNT + 2 if is_extended else 1)
+    assert len(a.set(KEY)) == (COUNT + 2 if is_extended else 1)
     assert a.ttl(KEY) == (980 if is_extended else None)
 
 
@@ -242,7 +239,7 @@ def test_the_restore_of_a_document(pair):
 
 
 @pytest.mark.soak
-def test_the_repair_of_an_extended_document(pair):
+def test_the_return_of_an_extended_document(pair):
     a, b = pair
     a.json(KEY).set("$", {"items": []})
     fill(a, "json")
@@ -256,5 +253,4 @@ def test_the_repair_of_an_extended_document(pair):
     b.set(KEY).discard(b"ends the lifetime")
     with bounded_heap():
         apply_uncommitted(b, a)
-        assert a.repair_expiry(wait=False)
     assert a.json(KEY).get() == before

@@ -38,8 +38,7 @@ CARTS = tuple(b"cart:%d" % number for number in range(4))
 
 class ExpiryNode(Node):
     def make_replica(self) -> Any:
-        self.store.database.expiry_conflicts.enabled = True
-        # As on a server. A store without packing would write none, and a state cannot always show its ends.
+        # As on a server.
         self.store.database.enable_lifetime_records()
         return self.store
 
@@ -70,7 +69,6 @@ class ExpiryScenario(RegionsScenario):
         durability = ("always",) * len(plan.durability)
         self.created: set[bytes] = set()
         self.extended: dict[bytes, Node] = {}  # by key, the node that extended its TTL in time
-        self.crashed: set[Node] = set()
         return replace(plan, durability=durability, seconds=5.0, operations=plan.operations * 3, collections=0)
 
     def make_node(self, disk: Disk) -> Node:
@@ -80,12 +78,7 @@ class ExpiryScenario(RegionsScenario):
 
     def faults(self) -> tuple[Any, ...]:
         links = (RegionsScenario.cut, Scenario.isolate, Scenario.slow_down, Scenario.break_connection)
-        return (*links, *links, RegionsScenario.pause, ExpiryScenario.crash, Scenario.stop)
-
-    def crash(self) -> None:
-        up = {node for node in self.nodes if node.up}
-        super().crash()
-        self.crashed |= {node for node in up if not node.up}
+        return (*links, *links, RegionsScenario.pause, RegionsScenario.crash, Scenario.stop)
 
     def operate(self) -> None:
         node = self.random.choice(self.nodes)
@@ -148,12 +141,9 @@ class ExpiryScenario(RegionsScenario):
         for node in self.nodes:
             node.enter()
             database = node.store.database
-            self.world.count("repairs", node.replicator.statistics()["expiry_repairs"])
             for key in LIMITERS:
                 assert database.kind(key) == "none", f"{node}: {key!r} is left without a TTL: {database.why(key)}"
             for key, extender in self.extended.items():
-                # A crash loses the repairs that are queued.
-                if key in SESSIONS or extender not in self.crashed:
-                    assert b"first" in database.set(key), f"{node}: {key!r} is lost, though {extender} extended its TTL"
+                assert b"first" in database.set(key), f"{node}: {key!r} is lost, though {extender} extended its TTL"
             shown = sum(database.kind(key) != "none" for key in (*SESSIONS, *CARTS))
             assert database.key_count() == shown, f"{node} has not removed all expired keys"

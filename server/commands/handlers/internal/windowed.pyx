@@ -5,7 +5,7 @@ from libc.stdlib cimport free
 from libc.string cimport memset
 
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.state cimport SPACE_USER
+from everwrite.crdt.state cimport SPACE_USER, head_ttl_dot
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.deltas cimport put_tombstone
 from everwrite.types.strings.strings cimport op_get, set_register
@@ -44,8 +44,7 @@ def newest_write(Store store not None, bytes key not None):
         if status > 0:
             if store.keyspace.head.has_register:
                 _raise_to(&newest, store.keyspace.head.dot.timestamp, store.keyspace.head.dot.origin)
-            if store.keyspace.head.has_expiry:
-                _raise_to(&newest, store.keyspace.head.expiry_dot.timestamp, store.keyspace.head.expiry_dot.origin)
+            _raise_to(&newest, head_ttl_dot(&store.keyspace.head).timestamp, head_ttl_dot(&store.keyspace.head).origin)
             for i in range(store.keyspace.head.size):
                 _raise_to(&newest, store.keyspace.head.rows[i].counter, store.keyspace.head.rows[i].origin)
                 _raise_to(&newest, store.keyspace.head.rows[i].floor, store.keyspace.head.rows[i].origin)

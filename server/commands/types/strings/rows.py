@@ -91,7 +91,7 @@ ROWS: tuple[Row, ...] = (
     Row("getset", 3, "write denyoom fast", "@string", "1.0.0", "Set a value and return the old one", syntax="key value",
         keys=(key(1, "RW access update"),), run=_RUN, merge=merges.TAKES, event="set"),
     Row("getex", -2, "write fast", "@string", "6.2.0", "Get a value and change its TTL",
-        syntax=f"key [{TTL_OPTIONS}|PERSIST]", keys=(key(1, "RW access update"),), run=_RUN, merge=merges.LAST_TTL,
+        syntax=f"key [{TTL_OPTIONS}|PERSIST]", keys=(key(1, "RW access update"),), run=_RUN, merge=merges.LONGEST_TTL,
         event=expiry_events),
     Row("append", 3, "write denyoom fast", "@string", "2.0.0", "Append to a value", syntax="key value",
         keys=(key(1, "RW insert"),), run=_RUN, merge=merges.REWRITES, differs=SIZE_LIMIT),

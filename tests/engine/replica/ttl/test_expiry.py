@@ -133,18 +133,6 @@ def test_a_write_to_the_expired_key_does_not_destroy_what_was_extended(update, r
 
 @every_type
 @every_path
-def test_removal_without_waiting_does_not_destroy_what_was_extended(update, read, meet):
-    a, b = with_ttl(update)
-    b.expire(KEY, 1000)
-    at(20, a, b)
-    assert a.reap_expired()
-    meet(a, b)
-    assert read(a) == read(b) == alone(update, read, 1)
-    assert a.ttl(KEY) == b.ttl(KEY) == 985
-
-
-@every_type
-@every_path
 def test_an_update_of_the_old_lifetime_is_not_part_of_the_new_one(update, read, meet):
     a, b = with_ttl(update)
     update(a, 0)
@@ -207,52 +195,6 @@ def test_a_later_set_or_delete_wins_over_the_extension(replace, writes_first):
     assert a.get(KEY) == b.get(KEY) == expected
 
 
-def test_a_repair_waits_for_the_backlog_and_keeps_newer_fields():
-    a, b = with_ttl(lambda db, _: db.map(KEY).update({b"user": b"old", b"theme": b"dark"}))
-    a.persist(KEY)
-    at(20, a, b)
-    b.map(KEY)[b"seen"] = b"1"
-    exchange_one_way(b, a)
-    at(20.5, a, b)
-    a.repair_expiry()
-    assert dict(a.map(KEY)) == {b"seen": b"1"}
-    b.map(KEY)[b"user"] = b"new"
-    exchange_one_way(b, a)
-    assert a.repair_expiry() == 1
-    assert dict(a.map(KEY)) == {b"user": b"new", b"theme": b"dark", b"seen": b"1"}
-
-
-def test_a_repair_is_made_when_the_writer_falls_silent_and_when_the_store_closes(tmp_path):
-    for number, finish in enumerate((lambda db: (db.repair_expiry(), at(30, db), db.repair_expiry()), lambda db: None)):
-        path = tmp_path / str(number)
-        (b,) = replicas(1)
-        with everwrite.open(path, "os", background=False, now_ms=NOW_MS) as a:
-            a.set(KEY).add(b"old")
-            a.expire(KEY, 10)
-            exchange(a, b)
-            a.persist(KEY)
-            at(20, a, b)
-            b.set(KEY).add(b"new")
-            exchange_one_way(b, a)
-            finish(a)
-            assert len(a.expiry_conflicts) == number
-        with everwrite.open(path, background=False, now_ms=NOW_MS + 40_000) as a:
-            assert set(a.set(KEY)) == {b"old", b"new"}
-
-
-def test_a_queued_repair_survives_garbage_collection():
-    a, b = with_ttl(TYPES["set"][0])
-    a.expire(KEY, 1000)
-    at(20, a, b)
-    b.set(KEY).add(b"new")
-    exchange_one_way(b, a)
-    a.raise_horizon(a.applied, lambda _: {a.store_id: a.origin})
-    a.compact()
-    assert a.why(KEY)["context"] == {}
-    a.repair_expiry(wait=False)
-    assert (set(a.set(KEY)), a.ttl(KEY)) == ({b"1", b"new"}, 985)
-
-
 def exchange_one_way(sender, receiver):
     for batch in sender.changes(receiver.applied):
         receiver.apply(batch)
@@ -269,14 +211,13 @@ def test_two_replicas_that_extend_a_counter_restore_it_once():
     b.counter(KEY).increment()
     for extender in (a, c):
         exchange_one_way(b, extender)
-        assert extender.repair_expiry(wait=False) == 1
     exchange(a, b, c)
     assert [db.counter(KEY).value for db in (a, b, c)] == [101] * 3
 
 
-@pytest.mark.parametrize("kind", ["counter", "set"])
-@pytest.mark.parametrize("repairs_between", [False, True])
-def test_every_replica_that_ends_the_lifetime_is_repaired(kind, repairs_between):
+@pytest.mark.parametrize(("kind", "kept"), [("set", (1, 2, 4, 8)), ("counter", (1, 4, 8))])
+def test_a_renewal_holds_against_every_replica_that_starts_anew(kind, kept):
+    """A replica that counts anew resets its own share."""
     update, read = TYPES[kind]
     a, b, c = replicas(3)
     update(a, 1)
@@ -290,11 +231,9 @@ def test_every_replica_that_ends_the_lifetime_is_repaired(kind, repairs_between)
     update(c, 8)
     for writer in (b, c):
         exchange_one_way(writer, a)
-        if repairs_between:
-            a.repair_expiry(wait=False)
     for _ in range(3):
         exchange(a, b, c)
-    assert [read(db) for db in (a, b, c)] == [alone(update, read, 1, 2, 4, 8)] * 3
+    assert [read(db) for db in (a, b, c)] == [alone(update, read, *kept)] * 3
 
 
 @pytest.mark.parametrize("others", [0, pytest.param(10_001, marks=pytest.mark.slow)])
@@ -355,14 +294,13 @@ def test_a_counter_keeps_a_ttl_that_the_concurrent_delete_had_not_seen():
     assert a.ttl(KEY) == b.ttl(KEY) == 9
 
 
-def test_a_large_collection_is_restored_in_several_changes():
+def test_a_large_collection_is_restored_whole():
     members = {b"%0500d" % number for number in range(5000)}
     a, b = with_ttl(lambda db, _: db.set(KEY).add(*members))
     a.persist(KEY)
     at(20, a, b)
     b.set(KEY).add(b"new")
     exchange_one_way(b, a)
-    assert a.repair_expiry(wait=False) == 1 + 3  # the first passes this store's removals on
     assert set(a.set(KEY)) == members | {b"new"}
 
 

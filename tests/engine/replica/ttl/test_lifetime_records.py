@@ -6,7 +6,6 @@ from random import Random
 import pytest
 
 import everwrite
-from everwrite.bindings import access
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
 from everwrite.storage import manifest
@@ -20,7 +19,6 @@ from tests.support.stores import (
     open_store,
     replayed,
     send_changes,
-    stream_changes,
 )
 
 KEY = b"k"
@@ -62,62 +60,6 @@ def test_an_extension_restores_what_the_key_held_at_its_end(deliver):
     a.repair_expiry(wait=False)
     assert set(a.set(KEY)) == {b"stays", b"added", b"new"}
     assert replayed(a).digest() == a.digest()
-
-
-@pytest.mark.parametrize("deliver", [stream_changes, resync])
-def test_an_end_without_a_record_is_repaired_after_another_store_has_repaired_the_ttl(deliver):
-    survivor, extender, ender = stores = sharing(3)
-    with open_store(4, now_ms=NOW_MS, pack_bytes=0) as unrecorded:
-        exchange(unrecorded, *stores)
-        at(1, *stores)
-        extender.expire(KEY, 1000)
-        survivor.set(KEY).add(b"survivor")
-        at(20, unrecorded, *stores)
-        unrecorded.set(KEY).add(b"unrecorded")
-        at(21, unrecorded, *stores)
-        ender.set(KEY).add(b"new")
-        for sender, receiver in ((extender, survivor), (ender, survivor), (survivor, extender)):
-            stream_changes(sender, receiver)
-        deliver(unrecorded, extender)
-        collect_garbage(unrecorded, *stores)
-    assert set(extender.set(KEY)) == {b"old", b"survivor", b"unrecorded", b"new"}
-
-
-def test_a_ttl_that_a_repair_has_ended_does_not_pass_for_a_persist():
-    ender, remover = stores = sharing(2, keys=())
-    with open_store(3, now_ms=NOW_MS, pack_bytes=0) as unrecorded:
-        stores.append(unrecorded)
-        access.increment(unrecorded, KEY, 1)
-        unrecorded.expire(KEY, 10)
-        exchange(*stores)
-        at(1, *stores)
-        unrecorded.expire(KEY, 12)
-        stream_changes(unrecorded, remover)
-        access.increment(remover, KEY, 10)
-        at(20, *stores)
-        access.increment(ender, KEY, 100)
-        ender.expire(KEY, 10)
-        # The removal of the leftovers clears the extended TTL before the end of the first one arrives.
-        for sender, receiver in ((ender, remover), (remover, unrecorded), (ender, unrecorded)):
-            stream_changes(sender, receiver)
-            receiver.repair_expiry(wait=False)
-        exchange(*stores)
-        assert [(db[KEY], db.ttl(KEY)) for db in stores] == [(b"100", 10)] * 3
-
-
-@pytest.mark.parametrize("deliver", [send_changes, resync])
-def test_an_end_from_before_the_finalization_is_repaired_after_it(tmp_path, deliver):
-    (a,) = sharing(1)
-    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as b:
-        b.enable_lifetime_records(False)
-        b[b"met"] = b""
-        exchange(a, b)
-        a.persist(KEY)
-        at(20, a, b)
-        b.set(KEY).add(b"new")
-        deliver(b, a)
-    a.repair_expiry(wait=False)
-    assert set(a.set(KEY)) == {b"old", b"new"}
 
 
 @pytest.mark.parametrize("deliver", [send_changes, resync])
@@ -369,7 +311,7 @@ def test_a_record_does_not_grow_with_the_lifetimes():
 @pytest.mark.parametrize("finalized", [False, True])
 def test_only_records_raise_the_manifest_version(tmp_path, finalized):
     with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
-        send_changes(sharing(1, keys=[b"other"])[0], db)
+        send_changes(sharing(1, keys=())[0], db)
         db.enable_lifetime_records(finalized)
         db.set(KEY).add(b"old")
         db.expire(KEY, 10)
@@ -379,18 +321,7 @@ def test_only_records_raise_the_manifest_version(tmp_path, finalized):
         del db[KEY]
         db.compact_all(keep_log=True)
     path = tmp_path / "tables" / "manifest"
-    assert manifest.decode(path.read_bytes(), str(path)).version == (4 if finalized else 3)
-
-
-@pytest.mark.parametrize("deliver", [send_changes, resync])
-def test_a_store_that_only_copies_concurrent_ttls_starts_no_record(tmp_path, deliver):
-    a, b = sharing(2)
-    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as copy:
-        for db in (a, b):
-            db.expire(KEY, 100 * db.store_id)
-            deliver(db, copy)
-    path = tmp_path / "tables" / "manifest"
-    assert manifest.decode(path.read_bytes(), str(path)).version < manifest.VERSION_LIFETIMES
+    assert manifest.decode(path.read_bytes(), str(path)).version == (5 if finalized else 3)
 
 
 def test_a_store_that_has_only_received_a_record_is_closed_as_newer(tmp_path):
@@ -399,27 +330,30 @@ def test_a_store_that_has_only_received_a_record_is_closed_as_newer(tmp_path):
     with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
         resync(sender, db)
     path = tmp_path / "tables" / "manifest"
-    assert manifest.decode(path.read_bytes(), str(path)).version == manifest.VERSION_LIFETIMES
+    assert manifest.decode(path.read_bytes(), str(path)).version == 5
 
 
 @pytest.mark.slow
 def test_pending_repairs_of_many_keys_take_bounded_memory(monkeypatch):
     limit = 64 << 10
     patch_compiled(monkeypatch, "everwrite.replica.ttl.repair_table.REPAIR_TABLE_BYTES", limit)
-    keys, members = [b"%d" % number for number in range(600)], {b"%0200d" % number for number in range(5)}
-    a, b, c = sharing(3, members, keys)
-    for key in keys[::2]:
-        a.persist(key)
-    for key in keys[1::2]:
-        a.set(key).add(b"leftover")
-    for db in (b, c):
-        at(20, a, db)
-        for key in keys:
-            db.set(key).add(b"%d" % db.store_id)
-        send_changes(db, a)
-        # An extended key also waits to pass its state on.
-        assert len(a.expiry_conflicts) == len(keys) + len(keys[::2])
-        assert a.expiry_conflicts.memory_bytes <= 3 * limit
+    keys, fields = [b"%d" % number for number in range(600)], [b"%0200d" % number for number in range(5)]
+    a, b = sharing(2, keys=())
+    for key in keys:
+        for name in fields:
+            a.map(key).increment(name, 1)
+            native.field_expire_at(a, key, name, NOW_MS + 10_000)
+    exchange(a, b)
+    for key in keys:
+        for name in fields:
+            a.map(key).increment(name, 10)
+    at(20, a, b)
+    for key in keys:
+        for name in fields:
+            b.map(key).increment(name, 100)
+    send_changes(b, a)
+    assert len(a.expiry_conflicts) >= len(keys)
+    assert a.expiry_conflicts.memory_bytes <= 2 * limit
     while a.repair_expiry(50, wait=False):
-        assert a.expiry_conflicts.memory_bytes <= 3 * limit
-    assert [set(a.set(key)) for key in keys] == [members | {b"2", b"3"}, {b"2", b"3"}] * (len(keys) // 2)
+        assert a.expiry_conflicts.memory_bytes <= 2 * limit
+    assert [dict(a.map(key)) for key in keys] == [dict.fromkeys(fields, b"100")] * len(keys)

@@ -157,20 +157,15 @@ def test_a_deleted_field_keeps_its_ttl_until_concurrent_increments_have_arrived(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(200, 2))
 @pytest.mark.parametrize("ends", [False, True])
-def test_conditional_ttls_join_in_time_order_without_repairs(three, single, seed, ends):
+def test_conditional_ttls_obey_the_laws_of_the_join(three, seed, ends):
     templates = "expireat k AT gt|gt|lt|xx / " * 6 + "expireat k AT lt xx / expireat k AT / persist k / set k 1"
-    # One Redis treats these differently, so only convergence is checked.
     templates += " / expireat k AT nx / expireat k AT nx / del k / incr k / incr k" * ends
     draw, stores = Random(seed), [region.store for region in three]
-    for region in (three[0], single):
-        region("set", "k", 1)
-    for store in stores:
-        store.expiry_conflicts.enabled = False
+    three[0]("set", "k", 1)
     converge(three)
     for step, words in enumerate(random_commands(seed, templates, {"AT": range(FAR, FAR + 40)}, 45), 1):
         region, other = draw.sample(three, 2)
         if region.after(*three)(*words):
-            single(*words)
             assert words[0] != b"expireat" or region("expiretime", "k") == int(words[2])
         if draw.random() < 0.3:
             stream_changes(region.store, other.store)
@@ -180,7 +175,6 @@ def test_conditional_ttls_join_in_time_order_without_repairs(three, single, seed
             joined = assert_join_laws(stores, b"k", shown)
             converge(three)
             assert joined == shown(other.store)
-            assert ends or joined == shown(single.store)
             if draw.random() < 0.5:
                 collect_garbage(*stores)
 
@@ -228,15 +222,15 @@ def test_an_extended_bitmap_survives_its_expiry_elsewhere(three):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("option", "sign"), [("gt", 1), ("lt", -1)])
-def test_the_furthest_of_three_bounded_ttls_applies(three, option, sign):
+@pytest.mark.parametrize(("option", "sign", "longest"), [("gt", 1, 3), ("lt", -1, -1)])
+def test_the_longest_of_three_bounded_ttls_applies(three, option, sign, longest):
     for order in permutations((1, 2, 3)):
         three[0]("set", "k", "v", "exat", FAR)
         converge(three)
         for region, step in zip(three, order, strict=True):
             region.after(*three)("expireat", "k", FAR + sign * step, option)
         converge(three)
-        assert [region("expiretime", "k") for region in three] == [FAR + sign * 3] * 3
+        assert [region("expiretime", "k") for region in three] == [FAR + longest] * 3
 
 
 def test_a_bounded_ttl_that_overtakes_its_predecessor_is_not_undone(three):

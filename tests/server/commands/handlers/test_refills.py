@@ -47,12 +47,11 @@ def test_the_newer_refill_wins_and_the_other_is_journaled(both, script):
         ("multi / del k / rpush k c / exec", -1),
         ("multi / del k / rpush k c / expire k 900 / exec", 900),
         ("rpush k c / expire k 900", 900),
-        ("rpush k c / expire k 900 / del k", 500),
-        ("rpush k c / expire k 900 nx", 500),
+        ("rpush k c / expire k 900 / del k", 900),
+        ("rpush k c / expire k 900 nx", 900),
     ],
 )
 def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(tmp_path, later, seconds, finalized):
-    """Two regions repair the TTL before the later commands arrive, and their repairs come to an end."""
     with regions(tmp_path, 3, shared=True) as every:
         for region in every:
             region.store.enable_lifetime_records(finalized)
@@ -62,7 +61,6 @@ def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(tmp_path, later,
         third.after(east, west).run(f"del k / {later}")
         for region in (east.after(third), west.after(third)):
             stream_changes(third.store, region.store)
-        # The first round can leave an outdated repair in flight, and the second one its correction.
         for _ in range(3):
             exchange(*(region.store for region in every))
             assert [region("ttl", "k") for region in every] == [pytest.approx(seconds, rel=0.2)] * 3

@@ -18,7 +18,7 @@ CASES = {
     "setnx": ("ping", "setnx k a", "setnx k b", "get k", b"b"),
     "msetnx": ("ping", "msetnx k a", "msetnx k b", "get k", b"b"),
     "setex": ("ping", "setex k 100 a", "getset k b", "ttl k", -1),
-    "getex": ("set k v", f"getex k exat {FAR + 1}", f"getex k exat {FAR}", "expiretime k", FAR),
+    "getex": ("set k v", f"getex k exat {FAR + 1}", f"getex k exat {FAR}", "expiretime k", FAR + 1),
     "append": ("set k x", "append k a", "append k b", "get k", b"xb"),
     "setrange": ("set k xx", "setrange k 0 a", "setrange k 1 b", "get k", b"xb"),
     "setbit": ("setbit k 0 1", "setbit k 1 1", "setbit k 2 1", "get k", b"\xa0"),

@@ -79,8 +79,9 @@ def test_only_keys_that_the_absent_node_never_had_are_freed():
     applied = a.store.applied
     network.run(4)
     assert a.store.applied == applied, "idle nodes stop reporting"
-    assert keys_after_healing(network) == dict.fromkeys([b"extended", b"overwritten", b"new0"], VALUE)
-    assert (a.store.key_count(), count_expired(a.store)[1], a.replicator.expiry.waits_for(a.store)) == (3, 0, [])
+    # The absent node has extended only the value that was overwritten.
+    assert keys_after_healing(network) == dict.fromkeys([b"extended", b"new0"], VALUE)
+    assert (a.store.key_count(), count_expired(a.store)[1], a.replicator.expiry.waits_for(a.store)) == (2, 0, [])
 
 
 @pytest.mark.parametrize("reason", ["linked to another node", "not a minority", "an older release", "a restart"])

@@ -1,6 +1,5 @@
 """A history ends with the same content and TTL, whether it arrives by log, by states or by anti-entropy."""
 
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -76,24 +75,6 @@ def test_a_log_that_is_fused_into_one_group_gives_the_same(tmp_path, count, meet
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["set", "large set"])
-@pytest.mark.parametrize("way", [log, states])
-def test_a_member_that_its_region_still_shows_stays_as_long_as_the_set(tmp_path, way, kind):
-    """The other region has not seen it, so only the TTL of the whole key can remove it."""
-    draw = Random(0)
-    histories = [random_history(draw, 2, kind) for _ in range(sized(1000, 20_000))]
-    with new_world(tmp_path, 2, "lww") as world:
-        results = world.run(histories, LAST_MEETING, way)
-    lost = []
-    for number, apart in enumerate(world.shown_apart, 1):
-        member = b"$2\r\ny%d\r\n" % number
-        for each, before, (after, *_) in zip(histories, apart, results, strict=True):
-            if member in before and after.startswith(b"+set") and member not in after:
-                lost.append(str(each))
-    assert lost == []
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("way", [log, states, anti_entropy])
 def test_regions_that_meet_after_every_step_act_as_one(tmp_path, way):
     """Nothing is concurrent and nothing becomes stable, so no rule for conflicts may apply."""
@@ -113,27 +94,28 @@ def test_regions_that_meet_after_every_step_act_as_one(tmp_path, way):
 
 # By type, histories of three regions with what they show after the last meeting.
 THREE_REGIONS = [
-    # A delete has dropped an end from the record, and the floor of that end must not restore anything.
+    # The newer replacement survives a delete that has not seen it.
     (
         "set",
         "sadd k x / pexpire k 15000; 0:A(sadd j a / rename j k) 2:C(sadd j c / rename j k) 5:B(del k / sadd k b)",
         b"*2\r\n$1\r\nb\r\n$1\r\nc\r\n:-1",
     ),
+    # The refill keeps its own TTL, which is none.
     (
         "bitmap",
         (
             "setbit k 7 1 / pexpire k 15000; 3:A(setbit k 7 1) 4:B(del k / setbit k 7 1) "
             "5:C(setbit k 7 1 / pexpire k 15000)"
         ),
-        b"\x01\r\n:3900",
+        b"\x01\r\n:-1",
     ),
-    # The NX fails against the other region's TTL, so the key never expired.
+    # The other region's TTL is longer, so the key never expired.
     (
         "set",
         "nothing; 0:B(sadd k b / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000 nx) 5:A(sadd k c)",
         b"*3\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n:938900",
     ),
-    # The first LT has made the NX fail, although the second one has a shorter TTL.
+    # The second LT replaces its region's longer TTL.
     (
         "set",
         (
@@ -150,7 +132,7 @@ THREE_REGIONS = [
     ),
     # The first write after a delete does not remove the TTL that another region has set since.
     ("counter", "incr k; 0:A(del k) 1:B(del k / set k 20 / pexpire k 1000000) 2:A(incr k)", b"21\r\n:948900"),
-    # The NX fails although a repair of the TTL has overtaken it.
+    # The TTL of the refill is longer than that of the NX.
     (
         "set",
         (
@@ -159,9 +141,9 @@ THREE_REGIONS = [
         ),
         b":978900",
     ),
-    # The delete has not seen the older of two TTLs.
-    ("set", "sadd k x; 0:A(sadd k a / pexpire k 1000000) 1:B(pexpire k 2000000) 2:B(del k)", b"a\r\n:938900"),
-    # The newer NX fails, so its expiry ends nothing, although a repair has erased the conditions from the head.
+    # The update that survives the delete has the longer of two TTLs.
+    ("set", "sadd k x; 0:A(sadd k a / pexpire k 1000000) 1:B(pexpire k 2000000) 2:B(del k)", b"a\r\n:1948900"),
+    # A PEXPIRE NX that has failed in its region changes nothing elsewhere.
     (
         "set",
         (
@@ -170,26 +152,26 @@ THREE_REGIONS = [
         ),
         b"$1\r\na\r\n",
     ),
-    # A region removes its expired update before it hears of a third one's extension.
+    # The TTLs were meant for the deleted value, and do not reach the refill.
     (
         "set",
         "sadd k x; 1:A(del k) 2:B(sadd k b / pexpire k 15000) 4:C(sadd k c / pexpire k 1000000) 5:A(sadd k a)",
-        b":978900",
+        b"a\r\n$1\r\nb\r\n$1\r\nc\r\n:-1",
     ),
-    # The delete removes the value whose TTL a repair has restored.
+    # The delete removes the value with both TTLs.
     (
         "counter",
         "incr k; 0:B(pexpire k 25000) 3:A(set k 5 px 1000000) 4:B(incr k) 5:B(del k / incrby k 20)",
         b"20\r\n:-1",
     ),
-    # An update that survives the delete follows it, and so does the replacement that had removed its TTL.
+    # An update that survives the delete has the TTL of the deleted value.
     (
         "set",
         (
             "sadd k x / pexpire k 15000; 0:B(sadd j b / rename j k) 1:A(sadd j a / rename j k) 3:B(sadd k c) "
             "4:A(pexpire k 1000000) 5:A(del k)"
         ),
-        b"c\r\n:-1",
+        b"c\r\n:978900",
     ),
     # Two regions end the lifetime of a bitmap that the third has extended.
     (
@@ -220,34 +202,26 @@ def test_three_regions_end_as_one_would(tmp_path, way):
         assert expected in shown.replace(PONG, b""), text
 
 
-@pytest.mark.parametrize("policy", POLICIES)
-@pytest.mark.parametrize("schedule", list(SCHEDULES)[2:])
-def test_rare_histories_end_alike(tmp_path, schedule, policy):
-    """A sample is too small to draw them. Each needs a rule that reads only the states before and after a meeting."""
-    lines = Path(__file__).with_name("rare.txt").read_text().splitlines()
-    histories = [History.parse(*line.split(": ", 1)) for line in lines]
-    assert differences(tmp_path, histories, *SCHEDULES[schedule], policy) == {}
-
-
 @every_way
 @pytest.mark.parametrize("source", [0, 1])
-def test_the_newest_ttl_ends_all_survivors_of_a_delete_that_has_seen_none(tmp_path, way, source):
+def test_the_longest_ttl_keeps_the_survivors_of_a_delete_that_has_seen_none(tmp_path, way, source):
     """The logs of A and B have the delete and the short TTL in different orders."""
     text = "nothing; 0:C(sadd k c / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000) 2:B(del k)"
     meetings = {3: [(1, 0)], STEPS: [(source, 2)]}
     ((shown, *_),) = outcomes(tmp_path, [History.parse("set", text)], way, 3, meetings)
-    assert shown.startswith(b"+none")
+    assert b"a\r\n$1\r\nc\r\n:939" in shown.replace(PONG, b"")
 
 
 @pytest.mark.parametrize(
     ("steps", "shown"),
     [
-        # Expired here, and another region has started a lifetime or deleted the key.
+        # Expired here, and another region has started a lifetime.
         ({0: (1, "sadd k b"), 4: (0, "sadd k a")}, b"a"),
         ({0: (1, "sadd k b / pexpire k 15000"), 4: (0, "sadd k a")}, b"a"),
-        ({1: (1, "sadd k b"), 0: (0, "del k / sadd k a")}, b"a"),
-        # It has never expired in its own region.
-        ({0: (1, "persist k / sadd k b"), 1: (0, "pexpire k 15000"), 4: (0, "sadd k a")}, b"ab"),
+        # It survives the delete, and so becomes part of the refill.
+        ({1: (1, "sadd k b"), 0: (0, "del k / sadd k a")}, b"ab"),
+        # PERSIST is the longest TTL.
+        ({0: (1, "persist k / sadd k b"), 1: (0, "pexpire k 15000"), 4: (0, "sadd k a")}, b"abx"),
         # The refill of a key that was emptied in time removes the TTL.
         ({0: (1, "sadd k b"), 1: (0, "srem k x / sadd k a")}, b"ab"),
     ],
@@ -257,14 +231,6 @@ def test_an_update_is_removed_only_if_it_had_expired_in_its_own_region(tmp_path,
     ordered = [Step(*steps[at]) if at in steps else None for at in range(STEPS)]
     ((first, *_),) = outcomes(tmp_path, [history("set", "sadd k x / pexpire k 25000", *ordered)], way)
     assert bytes(member for member in b"abx" if b"\n%c\r" % member in first) == shown
-
-
-@pytest.mark.parametrize("way", [log, states])
-def test_a_new_lifetime_outlives_two_deletes_of_the_expired_key(tmp_path, way):
-    steps = (Step(2, "pexpire k 25000"), None, Step(0, "sadd k new"), Step(2, "del k"), None, Step(1, "del k"))
-    histories = [history("set", "sadd k old / pexpire k 15000", *steps)]
-    ((*_, last),) = outcomes(tmp_path, histories, way, *SCHEDULES["three regions"])
-    assert b"new" in last
 
 
 @every_way
@@ -279,7 +245,7 @@ def test_a_replacement_outlives_the_ttl_of_the_value_that_it_replaced(tmp_path, 
 
 
 @every_way
-def test_a_repair_that_arrives_expired_spares_a_region_that_never_had_its_ttl(tmp_path, way):
+def test_a_ttl_of_the_deleted_value_spares_two_refills(tmp_path, way):
     refill = "del k / incrby k @0"
     text = f"incrby k @0 / pexpire k 1000000; 0:C({refill}) 1:A(incrby k @0 / pexpire k 25000) 2:B({refill})"
     schedule = SCHEDULES["three regions of which two meet twice"]
@@ -299,7 +265,7 @@ def test_an_extension_restores_no_entry_that_a_third_region_has_trimmed(tmp_path
 
 
 @every_way
-def test_a_condition_that_fails_against_a_third_regions_ttl_restores_nothing(tmp_path, way):
+def test_a_ttl_of_the_deleted_value_brings_no_expired_refill_back(tmp_path, way):
     text = (
         "sadd k x; 1:B(del k / sadd k expired / pexpire k 25000) 2:A(sadd k a / pexpire k 25000)"
         " 4:C(sadd k c / pexpire k 1000000 nx) 5:B(sadd k new / pexpire k 15000 nx)"

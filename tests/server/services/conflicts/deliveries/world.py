@@ -10,6 +10,7 @@ from pathlib import Path
 
 from everwrite.api.database import Database
 from everwrite.crdt.batch import decode_batch
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.receiving.fused_groups import fuse_groups
 from tests.server.services.conflicts.deliveries.histories import STEP_MS, STEPS, TTLS_MS, History, Step
@@ -24,11 +25,16 @@ MEETING_MS = 100
 
 
 class World:
-    """Regions with one simulated clock. `shown_apart`: by region, what it showed just before the last meeting."""
+    """Regions with one simulated clock. `shown_apart`: by region, what it showed just before the last meeting.
+
+    `sent_ms` has the times of the setup and of each step, and `read_ms` those of the readings.
+    """
 
     def __init__(self, all_regions: list[Region]) -> None:
         self.regions, self._now_ms = all_regions, NOW_MS
         self.shown_apart: list[list[bytes]] = []
+        self.sent_ms: list[int] = []
+        self.read_ms: list[int] = []
         self._set_time(NOW_MS)
 
     def run(self, histories: Sequence[History], meetings: Meetings, way: Way) -> list[list[bytes]]:
@@ -51,7 +57,11 @@ class World:
         shown = []
         for wait_ms in (0, *TTLS_MS[1:]):
             self._set_time(self._now_ms + wait_ms)
+            self.read_ms.append(self._now_ms)
             shown.append(run_cases(self.regions[0], reads))
+            if not wait_ms:
+                self._collect()
+                assert run_cases(self.regions[0], reads) == shown[0]
         return [list(each) for each in zip(*shown, strict=True)]
 
     def by_log(self, sender: Database, receiver: Database) -> None:
@@ -83,12 +93,25 @@ class World:
         while message is not None:
             message = asking.receive(answering.receive(message))
 
+    def _collect(self) -> None:
+        """Remove the garbage, in the first region also by compaction. It must not change what anybody shows."""
+        stores = [region.store for region in self.regions]
+        assert stores[0].verify().ok, stores[0].verify()
+        stores[0].reap_expired(1 << 30, bound=ExpiryBound(self._now_ms, stores[0].applied))
+        for other in stores[1:]:
+            send_changes(stores[0], other)
+        stores[0].raise_horizon(stores[0].applied)
+        stores[0].compact()
+        assert stores[0].verify().ok, stores[0].verify()
+        assert len({store.digest() for store in stores}) == 1
+
     def _set_time(self, now_ms: int) -> None:
         self._now_ms = now_ms
         for region in self.regions:
             region.store.set_time(now_ms)
 
     def _send(self, names: list[bytes], steps: list[Step | None]) -> None:
+        self.sent_ms.append(self._now_ms)
         for number, region in enumerate(self.regions):
             mine = [(name, step) for name, step in zip(names, steps, strict=True) if step and step.region == number]
             run_cases(region, [(name, _encoded_step(step)) for name, step in mine])
@@ -152,7 +175,7 @@ OTHER_WAYS = (states_then_log, log_then_states, states, anti_entropy, log_backwa
 
 @contextmanager
 def new_world(directory: Path, count: int, policy: str, *, finalized: bool = True) -> Iterator[World]:
-    """`count` empty regions under a merge policy. Unless `finalized`, they write no lifetime records."""
+    """`count` empty regions under a merge policy. Unless `finalized`, they write TTLs as release 0.6 does."""
     with regions(directory, count, shared=True) as all_regions:
         for region in all_regions:
             region.store.set_policies({b"s": policy})

@@ -8,7 +8,6 @@ from tests.server.services.conflicts.interleavings.domains import (
     DOMAINS,
     HASH,
     LATE,
-    LATER,
     LIST,
     OLD_TTL,
     SET,
@@ -125,22 +124,6 @@ def test_each_known_race_fits_no_order(tmp_path, race):
 def merges_alike(transactions, scripts):
     """Where they fit no order, the result may depend on the key's name or on when it is collected."""
     return not transactions.fits or scripts.case.expires_at >= 0 or scripts.final == transactions.final
-
-
-@pytest.mark.parametrize(
-    ("setup", "east", "west"),
-    [
-        (f"set k 9 / {OLD_TTL}", f"incr k / {LATE}", f"del k / incr k / {LATE} nx"),
-        (f"set k 9 / {OLD_TTL}", f"del k / incr k / {LATE} nx", f"[del k / incr k / {LATE}]"),
-        ("set k 9", f"incr k / {LATE}", f"[{LATE} nx / incr k / del k]"),
-        ("set k 9", f"incr k / {LATE}", f"del k / incr k / {LATE} nx"),
-        (f"set k 9 / {OLD_TTL}", f"incr k / {LATE} / {LATER} gt", "del k / incr k"),
-    ],
-)
-def test_the_ttls_that_a_delete_has_not_seen_fit_an_order(tmp_path, setup, east, west):
-    with searching(tmp_path, DOMAINS["ttls"], "lww") as search:
-        cases = [Case(setup, (units(east, 1), units(west, 2)), timing) for timing in (SUCCESSIVE, ALTERNATING)]
-        assert all(outcome.fits for outcome in search.judge(cases))
 
 
 @pytest.mark.slow

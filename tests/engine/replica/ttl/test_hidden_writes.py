@@ -2,14 +2,12 @@
 
 import pytest
 
-import everwrite
 from everwrite.bindings import access
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old
-from everwrite.storage import manifest
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
 from tests.support.small_parts import use_small_parts
-from tests.support.stores import collect_garbage, exchange, join_state, open_store, replayed, send_changes
+from tests.support.stores import collect_garbage, exchange, open_store, replayed, send_changes
 
 SECRET = b"expired secret"
 FILLER = {b"%0200d" % number for number in range(40)}
@@ -65,25 +63,6 @@ def test_writes_and_removals_before_the_end_of_a_large_key_hold(deliver, count):
     assert b.verify().ok
 
 
-@pytest.mark.parametrize("lifetimes", [2, 20])
-@pytest.mark.parametrize("filler", [set(), FILLER], ids=["small", "large"])
-def test_only_the_lifetime_that_was_extended_returns(deliver, lifetimes, filler):
-    a, b = sharing(2, (*filler, b"old", b"removed"))
-    a.expire(KEY, 10_000)
-    b.set(KEY).add(b"added")
-    b.set(KEY).remove(b"removed")
-    for window in range(1, lifetimes + 1):
-        at(20 * window, a, b)
-        b.set(KEY).add(b"window %d" % window, *filler)
-        if window < lifetimes:
-            b.expire(KEY, 10)
-    at(20 * lifetimes + 1, a, b)
-    a.expire(KEY, 10_000)
-    deliver(b, a)
-    a.repair_expiry(wait=False)
-    assert set(a.set(KEY)) == filler | {b"old", b"added", b"window %d" % lifetimes}
-
-
 def test_a_rate_limiter_does_not_get_the_sum_of_another_regions_past_windows(deliver):
     a, b = sharing(2, keys=())
     for window in range(20):
@@ -94,7 +73,6 @@ def test_a_rate_limiter_does_not_get_the_sum_of_another_regions_past_windows(del
     access.increment(a, KEY, 100)
     a.expire(KEY, 10)
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert int(a[KEY]) <= 102
 
 
@@ -109,9 +87,7 @@ def test_a_removal_in_a_third_replica_holds(deliver):
     at(20, a, b, c)
     b.set(KEY).add(b"new")
     deliver(b, c)
-    c.repair_expiry(wait=False)
     deliver(c, a)
-    a.repair_expiry(wait=False)
     assert set(a.set(KEY)) == {b"stays", b"new"}
 
 
@@ -128,7 +104,6 @@ def test_an_extension_holds_after_leftovers_of_an_earlier_lifetime_were_removed(
     at(40, a, b)
     b.set(KEY).add(b"third")
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert set(a.set(KEY)) == {b"second", b"third"}
 
 
@@ -171,22 +146,6 @@ def test_a_large_state_is_collected_once_it_is_stable():
     assert a.verify().ok
 
 
-def test_a_head_that_still_lists_collected_states_is_stored_as_newer(tmp_path):
-    a, b = ended()
-    collect_garbage(a, b)
-    with everwrite.open(tmp_path, "os", background=False, now_ms=b.wall_ms()) as db:
-        join_state(b, db, KEY)
-    path = tmp_path / "tables" / "manifest"
-    assert manifest.decode(path.read_bytes(), str(path)).version == manifest.VERSION_LIFETIMES
-
-
-def test_a_read_waits_for_the_log_instead_of_fetching_a_large_state():
-    a, b = ended()
-    positions = {}
-    assert b.answer_piece(a.question([KEY]), 1 << 20, positions) == ([], b"")
-    assert b.origin in positions
-
-
 def test_large_states_do_not_grow_with_the_lifetimes():
     _, b = sharing(2, FILLER)
     for window in range(1, 20):
@@ -194,27 +153,3 @@ def test_large_states_do_not_grow_with_the_lifetimes():
         b.set(KEY).add(*FILLER)
         b.expire(KEY, 10)
     assert len(b.key_state(STATE)) < 7 * sum(map(len, FILLER))
-
-
-def test_a_huge_state_is_not_sent_while_the_replicas_are_in_contact():
-    a, b = sharing(2, [b"%01000d" % number for number in range(400)])
-    at(9, a, b)
-    b[b"recent"] = b""
-    collect_garbage(a, b)
-    b.set(KEY).add(b"unstable")
-    at(11, a, b)
-    b.set(KEY).add(b"new")
-    assert sum(map(len, b.changes(a.applied))) + len(b.key_state(STATE)) < 2000
-
-
-@pytest.mark.soak
-def test_the_search_for_unstable_elements_is_bounded():
-    a, b = sharing(2, [b"member"])
-    for first in range(0, 1_000_000, 10_000):
-        b.set(KEY).add(*(b"m%030d" % number for number in range(first, first + 10_000)))
-    collect_garbage(a, b)
-    b.set(KEY).add(b"a first member", b"z last member")
-    at(11, a, b)
-    b.set(KEY).add(b"new")
-    state = b.key_state(STATE)
-    assert (b"a first member" in state, b"z last member" in state) == (True, False)

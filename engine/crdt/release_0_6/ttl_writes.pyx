@@ -5,8 +5,8 @@ from libc.string cimport memcpy, memmove
 
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
-    IF_FIRST, IF_GREATER, IF_LESS, IF_SET, RESET_CONTEXT_MAX, TTL_EVICTED, TTL_WRITES_MAX, UNSEEN_TTLS_MAX, Head,
-    TtlWrite, UnseenTtls, head_context, head_reserve_ttls, head_write_dot,
+    IF_FIRST, IF_GREATER, IF_LESS, IF_SET, TTL_EVICTED, TTL_WRITES_MAX, Head, TtlWrite, head_context, head_reserve_ttls,
+    head_write_dot,
 )
 from everwrite.util.status cimport Status
 
@@ -47,15 +47,13 @@ cdef void _insert_ttl(TtlList* ttls, TtlWrite write) noexcept nogil:
     ttls.writes[at] = write
 
 
-cdef bint _is_superseded(const TtlList* ttls, int at, bint by_any_origin=True) noexcept nogil:
+cdef bint _is_superseded(const TtlList* ttls, int at) noexcept nogil:
     """Whether a later write makes this one irrelevant, whatever else arrives."""
     cdef const TtlWrite* write = &ttls.writes[at]
     cdef const TtlWrite* later
     cdef int i
     for i in range(at + 1, ttls.count):
         later = &ttls.writes[i]
-        if not (by_any_origin or later.dot.origin == write.dot.origin):
-            continue
         if later.condition in (0, TTL_EVICTED):
             return True
         # The oldest write stays, for `_drop_cleared_ttls`.
@@ -166,116 +164,3 @@ cdef int prune_ttl_writes(Head* head, Dot defeated) noexcept nogil:
         if ttls.writes[at].dot.origin == defeated.origin and ttls.writes[at].dot.timestamp <= defeated.timestamp:
             _remove_ttl(&ttls, at)
     return _store_ttls(head, &ttls)
-
-
-cdef bint ttl_write_fits(const Head* head, TtlWrite write) noexcept nogil:
-    cdef TtlList ttls
-    _list_ttls(head, &ttls)
-    _insert_ttl(&ttls, write)
-    _reduce_ttls(head, &ttls)
-    return ttls.count <= TTL_WRITES_MAX // 2 and _deciding_ttl(head, ttls.writes, ttls.count) == ttls.count - 1
-
-
-cdef Dot ttl_setter(const Head* head) noexcept nogil:
-    cdef int deciding = _deciding_ttl(head, head.ttls, head.ttl_count)
-    return head.expiry_dot if deciding < 0 else head.ttls[deciding].dot
-
-
-# ---- the writes that no reset has seen ----
-
-
-cdef bint _is_overwritten(const TtlList* ttls, int at) noexcept nogil:
-    """Whether the write's own origin has made a later one without a condition."""
-    cdef int i
-    for i in range(at + 1, ttls.count):
-        if ttls.writes[i].dot.origin == ttls.writes[at].dot.origin and ttls.writes[i].condition in (0, TTL_EVICTED):
-            return True
-    return False
-
-
-cdef void add_unseen_ttl(UnseenTtls* unseen, TtlWrite write) noexcept nogil:
-    cdef TtlList ttls
-    cdef int at
-    if write.dot.timestamp == 0:
-        return
-    ttls.count = unseen.count
-    memcpy(ttls.writes, unseen.writes, unseen.count * sizeof(TtlWrite))
-    _insert_ttl(&ttls, write)
-    for at in range(ttls.count - 2, -1, -1):
-        if _is_overwritten(&ttls, at):
-            _remove_ttl(&ttls, at)
-    # Another origin's NX between two conditional writes tells them apart, so this waits until there is no room.
-    if ttls.count > UNSEEN_TTLS_MAX:
-        at = 0
-        while at < ttls.count and not _is_superseded(&ttls, at, False):
-            at += 1
-        _remove_ttl(&ttls, at % ttls.count)
-    unseen.count = ttls.count
-    memcpy(unseen.writes, ttls.writes, ttls.count * sizeof(TtlWrite))
-
-
-cdef void add_unseen_ttls(UnseenTtls* unseen, const UnseenTtls* given, Dot last) noexcept nogil:
-    cdef int i
-    for i in range(given.count):
-        if dot_compare(given.writes[i].dot, last) <= 0:
-            add_unseen_ttl(unseen, given.writes[i])
-
-
-cdef void add_reset_context(UnseenTtls* unseen, Dot seen) noexcept nogil:
-    cdef Dot context[<int>RESET_CONTEXT_MAX + 1]
-    cdef int i, count = 0
-    if in_reset_context(unseen, seen):
-        return
-    for i in range(unseen.context_count):
-        if unseen.context[i].origin != seen.origin:
-            context[count] = unseen.context[i]
-            count += 1
-    if seen.origin == 0:
-        unseen.seen_upto = seen.timestamp
-    else:
-        i, count = count, count + 1
-        while i and dot_compare(context[i - 1], seen) > 0:
-            context[i] = context[i - 1]
-            i -= 1
-        context[i] = seen
-    if count > RESET_CONTEXT_MAX:
-        unseen.seen_upto = context[0].timestamp
-    unseen.context_count = 0
-    for i in range(count):
-        if context[i].timestamp > unseen.seen_upto:
-            unseen.context[unseen.context_count] = context[i]
-            unseen.context_count += 1
-
-
-cdef bint in_reset_context(const UnseenTtls* unseen, Dot dot) noexcept nogil:
-    cdef int i
-    for i in range(unseen.context_count):
-        if unseen.context[i].origin == dot.origin and unseen.context[i].timestamp >= dot.timestamp:
-            return True
-    return dot.timestamp <= unseen.seen_upto
-
-
-cdef bint has_unseen_ttl(const UnseenTtls* unseen, Dot dot) noexcept nogil:
-    cdef int i
-    for i in range(unseen.count):
-        if dot_compare(unseen.writes[i].dot, dot) == 0:
-            return True
-    return False
-
-
-cdef void drop_seen_ttls(UnseenTtls* unseen, Dot newest_seen) noexcept nogil:
-    cdef int i, kept = 0
-    for i in range(unseen.count):
-        if dot_compare(unseen.writes[i].dot, newest_seen) > 0 or not in_reset_context(unseen, unseen.writes[i].dot):
-            unseen.writes[kept] = unseen.writes[i]
-            kept += 1
-    unseen.count = kept
-
-
-cdef TtlWrite deciding_write(const UnseenTtls* unseen, Dot since) noexcept nogil:
-    cdef int first = 0
-    while first < unseen.count and dot_compare(unseen.writes[first].dot, since) < 0:
-        first += 1
-    if first == unseen.count:
-        return TtlWrite(Dot(0, 0), 0, 0)
-    return unseen.writes[first + _last_holding(&unseen.writes[first], unseen.count - first, True)]

@@ -1,0 +1,1 @@
+"""What only the TTLs that release 0.6 has written need."""

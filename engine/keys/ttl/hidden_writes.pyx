@@ -1,0 +1,214 @@
+"""Hiding and revealing the elements of ended lifetimes; see hidden_writes.pxd."""
+
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from everwrite.crdt.change cimport (
+    ELEMENT_TOTAL, PART_ELEMENT, PART_FLOORS, Change, Part, part_next, put_clear, put_element_reset, put_floor_list,
+)
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.join cimport join_rows
+from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
+from everwrite.crdt.state cimport (
+    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_SET, KIND_STRING, Element, ElementDot, Row, element_add_dot,
+    element_clear, element_decode, element_encode, element_free, element_has_increments, element_init, head_count,
+    head_find, row_live,
+)
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.data_type cimport DataType
+from everwrite.keys.elements cimport merge_element
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, load_u64_big, put_bytes, put_u8, reader_of,
+    slice_equal, slice_of,
+)
+from everwrite.util.status cimport Status
+
+
+cdef class HiddenPart(DataType):
+    """The row of KIND_HIDDEN in the table of kinds."""
+
+    part_of, traits = KIND_STRING, "counters"
+
+    cdef bint name_fits(self, Slice name) noexcept nogil:
+        return name.size and KIND_SET <= name.data[0] < KIND_ENDED and element_name_fits(name.data[0], _own_name(name))
+
+    cdef bint is_item(self, Slice name) noexcept nogil:
+        return False
+
+    cdef int64_t footprint(self, const Element* element, Slice name) noexcept nogil:
+        return 1
+
+
+cdef class EndedStatePart(DataType):
+    """The row of KIND_ENDED, whose elements release 0.6 has written. They are never read, and compaction drops them."""
+
+    part_of = KIND_STRING
+
+    cdef bint counts(self, Slice name) noexcept nogil:
+        return False
+
+    cdef bint is_item(self, Slice name) noexcept nogil:
+        return False
+
+
+cdef struct Splitter:
+    # Copies of one element, because storing a side moves the bytes of the other.
+    Buffer name             # in KIND_HIDDEN
+    Buffer shown            # both sides as they were stored
+    Buffer hidden
+    Element whole
+
+
+cdef inline Slice _own_name(Slice hidden_name) noexcept nogil:
+    return slice_of(hidden_name.data + 1, hidden_name.size - 1)
+
+
+cdef void _splitter_init(Splitter* splitter) noexcept nogil:
+    buffer_init(&splitter.name)
+    buffer_init(&splitter.shown)
+    buffer_init(&splitter.hidden)
+    element_init(&splitter.whole)
+
+
+cdef void _splitter_free(Splitter* splitter) noexcept nogil:
+    buffer_free(&splitter.name)
+    buffer_free(&splitter.shown)
+    buffer_free(&splitter.hidden)
+    element_free(&splitter.whole)
+
+
+cdef int _gather_side(Keyspace keys, int kind, Slice name, Buffer* stored, Element* whole) noexcept nogil:
+    """Copy an element to `stored`, and add its writes and rows to `whole`."""
+    cdef Element* side = &keys.element
+    cdef size_t i
+    cdef int status = keys.load_element(kind, name)
+    if status == 0:
+        element_clear(side)
+    stored.size = 0
+    status = min(status, 0) or element_encode(side, stored) or element_decode(side, buffer_slice(stored))
+    for i in range(side.size):
+        status = status or element_add_dot(whole, side.dots[i].dot, side.dots[i].value, side.dots[i].yields)
+    return status or min(join_rows(&whole.rows, &whole.row_count, &whole.row_capacity, side.rows, side.row_count), 0)
+
+
+cdef int _store_side(Keyspace keys, const Splitter* splitter, uint64_t cut, bint hidden) noexcept nogil:
+    cdef Slice name = buffer_slice(&splitter.name)
+    cdef int kind = name.data[0], status = Status.OK
+    cdef Element* side = &keys.their_element
+    cdef const ElementDot* write
+    cdef const Row* row
+    cdef uint64_t timestamp
+    cdef size_t i
+    element_clear(side)
+    for i in range(splitter.whole.size):
+        write, timestamp = &splitter.whole.dots[i], splitter.whole.dots[i].dot.timestamp
+        if TRAITS[kind].rights and name.size > CREATION_NAME:
+            timestamp = load_u64_big(name.data + 9)     # an amount goes with the counter's creation
+        if (timestamp < cut) == hidden:
+            status = status or element_add_dot(side, write.dot, write.value, write.yields)
+    for i in range(splitter.whole.row_count):
+        row = &splitter.whole.rows[i]
+        if (row_live(row) and row.counter < cut) == hidden:
+            status = status or min(join_rows(&side.rows, &side.row_count, &side.row_capacity, row, 1), 0)
+    keys.encoded.size = 0
+    status = status or element_encode(side, &keys.encoded)
+    cdef Slice stored = buffer_slice(&splitter.hidden if hidden else &splitter.shown)
+    if status or slice_equal(buffer_slice(&keys.encoded), stored):
+        return status
+    kind, name = (<int>KIND_HIDDEN, name) if hidden else (kind, _own_name(name))
+    status = keys.load_element(kind, name)
+    return status if status < 0 else min(merge_element(keys, kind, status == 1, NULL), 0)
+
+
+cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name, uint64_t cut) noexcept nogil:
+    """Put each write of an element on its side of the cut."""
+    splitter.name.size = 0
+    if put_u8(&splitter.name, <uint8_t>kind) or put_bytes(&splitter.name, name.data, name.size):
+        return Status.ERR_MEMORY
+    name = buffer_slice(&splitter.name)
+    element_clear(&splitter.whole)
+    return (
+        _gather_side(keys, kind, _own_name(name), &splitter.shown, &splitter.whole)
+        or _gather_side(keys, KIND_HIDDEN, name, &splitter.hidden, &splitter.whole)
+        or _store_side(keys, splitter, cut, True) or _store_side(keys, splitter, cut, False)
+    )
+
+
+cdef int _split_kind(Keyspace keys, int kind, uint64_t cut) noexcept nogil:
+    cdef Splitter splitter
+    cdef Walk walk
+    cdef Slice name
+    if head_find(&keys.head, kind) == NULL:
+        return Status.OK
+    _splitter_init(&splitter)
+    cdef int status = keys.walk_elements(kind, &walk)
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        if kind == KIND_HIDDEN:
+            status = _split_element(keys, &splitter, name.data[0], _own_name(name), cut)
+        else:
+            status = _split_element(keys, &splitter, kind, name, cut)
+    walk_free(&walk, keys.lsm)
+    _splitter_free(&splitter)
+    return status
+
+
+cdef int hide_writes(Keyspace keys, uint64_t cut) noexcept nogil:
+    cdef int kind, status = Status.OK
+    for kind in range(KIND_SET, KIND_ENDED if cut and keys.head.collection_count else KIND_SET):
+        status = status or _split_kind(keys, kind, cut)
+    return status
+
+
+cdef int reveal_writes(Keyspace keys, uint64_t cut) noexcept nogil:
+    return _split_kind(keys, KIND_HIDDEN, cut)
+
+
+cdef int split_named(Keyspace keys, const Change* change, uint64_t cut, bint only_joined) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef Splitter splitter
+    cdef Part part
+    cdef int status = Status.OK
+    _splitter_init(&splitter)
+    while status == Status.OK and part_next(&r, &part) == 1:
+        if part.tag != PART_ELEMENT:
+            continue
+        if part.dot_count or part.floor_count or part.flags & ELEMENT_TOTAL or not only_joined:
+            status = _split_element(keys, &splitter, part.kind, part.name, cut)
+    _splitter_free(&splitter)
+    return status
+
+
+cdef int align_with_state(Keyspace keys) noexcept nogil:
+    cdef uint64_t cut = keys.theirs.lifetime.cut
+    if cut < keys.head.lifetime.cut:
+        return reveal_writes(keys, cut)
+    return hide_writes(keys, cut) if cut > keys.head.lifetime.cut and head_count(&keys.theirs, KIND_HIDDEN) else 0
+
+
+cdef int _put_hidden_floors(Keyspace keys) noexcept nogil:
+    cdef int status = Status.OK
+    cdef Row row
+    cdef size_t i
+    for i in range(keys.head.size):
+        row = keys.head.rows[i]
+        if row.is_hidden:
+            row.is_hidden = False
+            status = status or put_u8(&keys.delta, PART_FLOORS) or put_floor_list(&keys.delta, &row, 1)
+    return status
+
+
+cdef int put_hidden_removals(Keyspace keys) noexcept nogil:
+    cdef Walk walk
+    cdef Slice name
+    cdef int status = _put_hidden_floors(keys)
+    if status or head_count(&keys.head, KIND_HIDDEN) == 0:
+        return status
+    status = keys.walk_elements(KIND_HIDDEN, &walk)
+    walk.now_ms = live_elements_view(KIND_HIDDEN)
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        status = walk_element(&walk, keys.lsm, &keys.element)
+        if status == Status.OK and element_has_increments(&keys.element):
+            status = put_element_reset(&keys.delta, name.data[0], _own_name(name), &keys.element)
+    walk_free(&walk, keys.lsm)
+    return status or put_clear(&keys.delta, 1 << KIND_HIDDEN, &keys.head, keys.background(), keys.head.lifetime.cut - 1)
