@@ -132,7 +132,8 @@ def test_the_chart_takes_existing_secrets(tmp_path):
     objects = rendered(shop, "--set=extraSecrets[0].name=shop-tls,regions.eu-west.secret=from-vault")
     volume = objects["StatefulSet", "eu-west"]["spec"]["template"]["spec"]["volumes"][1]
     names = [each["secret"]["name"] for each in volume["projected"]["sources"]]
-    assert names == ["everwrite-eu-west", "from-vault", "shop-tls"]
+    assert names == ["everwrite-eu-west-settings", "from-vault", "shop-tls"]
+    assert ("Secret", "everwrite-eu-west") not in objects  # running pods of 0.6 mount it for their keys
     assert 'cert = "tls.crt"' in (shop / "nodes/eu-west-0/eu-west-0.toml").read_text()
 
 

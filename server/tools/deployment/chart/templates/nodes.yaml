@@ -3,7 +3,8 @@
 apiVersion: v1
 kind: Secret
 metadata:
-  name: everwrite-{{ $name }}
+  # Running pods of 0.6 have their keys from everwrite-REGION. They would lose them if it changed, but not if it is deleted.
+  name: everwrite-{{ $name }}-settings
 data: {{- toYaml $region.files | nindent 2 }}
 ---
 apiVersion: policy/v1
@@ -103,7 +104,7 @@ spec:
           projected:
             defaultMode: 288  # 0440
             sources:
-              - secret: {name: everwrite-{{ $name }}}
+              - secret: {name: everwrite-{{ $name }}-settings}
               - secret: {name: {{ quote $region.secret }}}
               {{- range $.Values.extraSecrets }}
               - secret: {{ toJson . }}
