@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from everwrite.server.tools.cmdline.support.node_api import await_order, node_option
+from everwrite.server.tools.cmdline.support.node_api import await_order, node_option, require_named_node
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
@@ -66,6 +66,8 @@ def take_over(
     The standby copy becomes the database --as of another region, where unchanged workers can drain it. Writes of
     REGION that arrive later are set aside: see `everwrite conflicts list --unreplicated`.
     """
+    if to is None:
+        require_named_node("--to")
     body = {"database": number, "region": region, "alias": alias, "to": to, "force": force} | _merging(merge)
     review(address, {"take_over": body}, output, dry_run=dry_run, yes=yes)
     _tell_served(_post(address, "take-over", **body), output)

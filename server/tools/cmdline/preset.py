@@ -15,7 +15,7 @@ from everwrite.errors import ConfigError, ServerError
 from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.tools.cmdline.config import settings_by_path
 from everwrite.server.tools.cmdline.data.transfer import reporting, source_of, source_options
-from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, require_named_node
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
 from everwrite.server.tools.cmdline.support.plans import (
     approve,
@@ -87,12 +87,14 @@ def apply(
     regions = [each["region"] for each in health["regions"]]
     if unknown := {keeper, home} - {None, *regions}:
         raise ConfigError(f"there is no region {unknown.pop()!r}: there are {', '.join(sorted(regions))}")
-    home = home or health["region"]
     homed = [each["prefix"] for each in call_node(address, "GET", "/v1/homes") if each["region"]]
     keeper = keeper or (regions[0] if len(regions) == 1 else "")
     settings = settings_by_path(config["settings"])
     changes, homeless, kept = plan(presets.values(), settings, homed, keeper)
     check(settings | changes, settings, resolvers=())
+    if homeless and not home and len(regions) > 1:
+        require_named_node("--home")
+    home = home or health["region"]
     moves = [{"prefix": prefix, "region": home} | ({"failover": failover} if failover else {}) for prefix in homeless]
 
     def tell(line: str) -> None:

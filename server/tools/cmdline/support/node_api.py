@@ -39,6 +39,7 @@ __all__ = [
     "redis_address",
     "redis_client",
     "redis_node_option",
+    "require_named_node",
     "stream_lines",
     "tls_prefix",
 ]
@@ -111,6 +112,14 @@ def default_to_profile(context: click.Context, option: click.Parameter, address:
     """The callback of a `--node` that any node may answer."""
     is_default = context.get_parameter_source(str(option.name)) is ParameterSource.DEFAULT
     return (_from_profile(None) if is_default and not context.resilient_parsing else None) or address
+
+
+def require_named_node(option: str) -> None:
+    """Refuse to let `option` default to the region of a node that the profile has chosen."""
+    from everwrite.server.tools.cmdline.support.profile import load_profile
+
+    if click.get_current_context().get_parameter_source("address") is ParameterSource.DEFAULT and load_profile():
+        raise click.UsageError(f"name the region with {option} or --node")
 
 
 def node_option[Command: Callable[..., Any]](command: Command) -> Command:
