@@ -49,11 +49,15 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 class View(NamedTuple):
-    """The `usage` at each REGION/NODE that reports, and the regions that are `lost`: down or expelled."""
+    """The `usage` at each REGION/NODE that reports, and the regions that are `lost`: down or expelled.
+
+    No majority finds the `unconfirmed` ones down, so the regions that report may be the side that is cut off.
+    """
 
     usage: Mapping[str, Usage]
     lost: Collection[str]
     hears_witness: bool
+    unconfirmed: Collection[str] = ()
 
     def in_region(self, region: str) -> list[Usage]:
         """The usage at the nodes of a region."""
@@ -61,7 +65,10 @@ class View(NamedTuple):
 
 
 class Step(NamedTuple):
-    """`run` does what `text` says, and resumes what is `stopped`. It is None if no running region can do that."""
+    """`run` does what `text` says, and resumes what is `stopped`. It is None if no running region can do that.
+
+    If it can do only a part, it returns a string that says so.
+    """
 
     text: str
     run: Callable[[], Awaitable[object]] | None
@@ -235,8 +242,8 @@ class RegionTakeover:
         names = (name.removeprefix(_RECORDS).decode() for name, record in records if record)
         return [name for name in names if name in (self.homes.region, *self.homes.regions())]
 
-    def undo_steps(self, region: str, *, force: bool = False) -> list[Step]:
-        """The steps that are left to undo a region's takeover. `force` is that of `Transfer`."""
+    def undo_steps(self, region: str) -> list[Step]:
+        """The steps that are left to undo a region's takeover. None is forced, since that could set writes aside."""
         if region not in self.taken_regions():
             return []
         steps = []
@@ -250,17 +257,22 @@ class RegionTakeover:
                 steps.append(Step(text + ", with automatic failover" * moved.was_automatic, run))
         for each in self.taken_instances():
             if each.region == region:
-                run = partial(self._order, Transfer(each.number, region, region, 0, force))
-                steps.append(Step(f"hand {each} back, which frees database {each.alias} in {each.holder}", run))
+                hand_back = partial(self._order, Transfer(each.number, region, region))
+                steps.append(Step(f"hand {each} back, which frees database {each.alias} in {each.holder}", hand_back))
         return steps
 
-    async def _move_back(self, region: str, moved: _Moved, home: str) -> None:
+    async def _move_back(self, region: str, moved: _Moved, home: str) -> str | None:
         move = partial(self._move, self.homes.table.newest(moved.prefix), home, force=False)
+        shortfall = None
         try:
             await move(automatic=moved.was_automatic or None)
-        except ConfigError:
+        except ConfigError as error:
+            if not moved.was_automatic:
+                raise
             await move(automatic=None)  # the cluster may no longer have three voters
+            shortfall = f"{home} is the home of {name_of(moved.prefix)}, but its failover stays manual: {error}"
         self._save(region, [each for each in self._record(region) or () if each != moved])
+        return shortfall
 
     def forget(self, region: str) -> None:
         """End a region's takeover."""

@@ -205,13 +205,18 @@ class Inspector:
 
     def _view(self, reports: Mapping[str, NodeReport | str]) -> View:
         usage = {name: each.usage for name, each in reports.items() if isinstance(each, NodeReport)}
-        silent = {name.partition("/")[0] for name in reports} - {name.partition("/")[0] for name in usage}
+        reporting = {name.partition("/")[0] for name in usage}
+        silent = {name.partition("/")[0] for name in reports} - reporting
         # A region that has never run has nothing to take over, and one that the witness hears is only cut off.
         met = {region for region, _ in origin_names(self._node.store).values()}
         verdicts = self._node.health.health.verdicts(trio.current_time())
         down = {region for region in silent & met if verdicts.get(region, Finding.DOWN) is Finding.DOWN}
-        hears_witness = any(x.witness and not x.witness.error for x in reports.values() if isinstance(x, NodeReport))
-        return View(usage, down | self._expelled(), hears_witness)
+        witnesses = [x.witness for x in reports.values() if isinstance(x, NodeReport) and x.witness]
+        hears_witness = any(not each.error for each in witnesses)
+        # A verdict alone confirms nothing: each of two regions finds the other down when their link is cut.
+        has_majority = 2 * (len(reporting) + hears_witness) > len(reporting | (silent & met)) + bool(witnesses)
+        unconfirmed = down - verdicts.keys() if has_majority else down
+        return View(usage, down | self._expelled(), hears_witness, unconfirmed)
 
     def _expelled(self) -> set[str]:
         return {*self._node.takeover.planner.state().expelled}

@@ -24,6 +24,7 @@ def outage_fields(takeover: RegionTakeover, view: View, expelled: Collection[str
             {
                 "region": region,
                 "expelled": region in expelled,
+                "needs_force": region in view.unconfirmed,
                 "steps": [{"resumes": each.stopped, "text": each.text} for each in steps if each.run],
                 "unrecoverable": [each.stopped for each in steps if not each.run],
             }
@@ -61,7 +62,9 @@ def stopped(status: Any) -> Iterator[Finding]:
             continue
         start, cause = bring_back(status, absent_nodes(status, region)), f"region {region} does not answer"
         if names := [step["resumes"] for step in outage["steps"]]:
-            advice = f"if {region} is down and not just cut off, run `everwrite region take-over {region}`; or {start}"
+            command = f"everwrite region take-over {region}" + " --force" * outage["needs_force"]
+            doubt = "this region may be the one that is cut off: " * outage["needs_force"]
+            advice = f"{doubt}if {region} is down and not just cut off, run `{command}`; or {start}"
             yield Finding(_stopped(names, serving, cause), advice)
         if names := outage["unrecoverable"]:
             yield Finding(_stopped(names, serving, f"{cause}, and no other may take them over"), start)

@@ -135,7 +135,11 @@ def fail(name: str, reason: str, address: str, output: str, force: bool, dry_run
 @click.argument("name", metavar="REGION")
 @node_option
 @output_option
-@click.option("--force", is_flag=True, help="Do not wait for its writes that only a third region has.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also if no majority finds it down, or its writes that a third region has do not arrive in time.",
+)
 @dry_run_option
 @yes_option
 def take_over(name: str, address: str, output: str, force: bool, dry_run: bool, yes: bool) -> None:
@@ -146,18 +150,21 @@ def take_over(name: str, address: str, output: str, force: bool, dry_run: bool, 
     `everwrite region restore` undoes it.
     """
     status = call_node(address, "GET", "/v1/cluster")
-    if not (outage := _outage(status, name)):
-        lost = ", ".join(each["region"] for each in status.get("outages", ())) or "none"
+    outages = {each["region"]: each for each in status.get("outages", ())}
+    if not (outage := outages.get(name)):
+        lost = ", ".join(outages) or "none"
         raise ServerError(f"{address}: {name} is not a region that is down or expelled; those are: {lost}")
     declares = any(each["region"] == name and not each["declared"] for each in status["regions"])
     plan = [f"declare {name} failed"] * declares + [step["text"] for step in outage["steps"]]
     _show_steps(plan, output)
     if not dry_run:
+        if outage["needs_force"] and not force:
+            raise ServerError(f"{address}: this region may be the one that is cut off: if {name} is down, add --force")
         confirm(yes=yes or not outage["steps"])
         if declares:
             body = {"region": name, "by": _user(), "reason": "it is taken over", "force": True}
             call_node(address, "POST", "/v1/regions/fail", json.dumps(body).encode())
-        _run_steps(address, "take-over", name, force=force)
+        _run_steps(address, "take-over", {"region": name, "force": force})
     if output == "json":
         click.echo(json.dumps(outage | {"dry_run": dry_run}, indent=2))
     elif dry_run:
@@ -168,29 +175,29 @@ def take_over(name: str, address: str, output: str, force: bool, dry_run: bool, 
         raise ServerError(f"no running region may take over {'; '.join(outage['unrecoverable'])}")
 
 
-def _outage(status: Any, name: str) -> Any:
-    return next((each for each in status.get("outages", ()) if each["region"] == name), None)
-
-
 def _show_steps(texts: list[str], output: str) -> None:
     for text in texts:
         echo_line(f"plan: {text}", err=output == "json")
 
 
-def _run_steps(address: str, action: str, name: str, *, force: bool) -> None:
+def _run_steps(address: str, action: str, body: dict[str, object]) -> None:
     """Have the node carry out a plan, step by step. A step that is unavailable has changed nothing, and is retried."""
-    body, deadline = json.dumps({"region": name, "force": force}).encode(), time.monotonic() + PATIENCE_SECONDS
-    shown = ""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    shown, partly_done = "", 0
     with _when_cut_short("the plan is unfinished: repeat the command"):
         while True:
             try:
-                if not (done := call_node(address, "POST", f"/v1/regions/{action}", body)["done"]):
-                    return
-                line = f"done: {done}"
+                step = call_node(address, "POST", f"/v1/regions/{action}", json.dumps(body).encode())
+                if not step["done"]:
+                    break
+                partly_done += "partly" in step
+                line = "partly " * ("partly" in step) + f"done: {step['done']}"
             except ServerError as error:
+                # The hint is that of `database hand-back`.
+                cause = str(error) if "force" in body else str(error).partition(", or add --force")[0]
                 if error.code != "too_few_replicas":
-                    raise
-                line = f"waiting: {error}"
+                    raise ServerError(cause, code=error.code) from None
+                line = f"waiting: {cause}"
             if line != shown:
                 echo_line(line, err=True)
             if line == shown or line.startswith("waiting"):
@@ -198,13 +205,17 @@ def _run_steps(address: str, action: str, name: str, *, force: bool) -> None:
                     raise ServerError(f"{address}: the plan is stuck: see `everwrite status`, and repeat the command")
                 time.sleep(RETRY_SECONDS)
             shown = line
+    if partly_done:
+        raise ServerError(f"the plan has ended, with {plural(partly_done, 'step')} only partly done")
 
 
 @region.command()
 @click.argument("name", metavar="REGION")
 @node_option
 @output_option
-@click.option("--force", is_flag=True, help="Skip unreachable and lagging nodes, and clients of taken-over databases.")
+@click.option(
+    "--force", is_flag=True, help="End a drain despite unreachable and lagging nodes. It forces no hand-back."
+)
 @dry_run_option
 def restore(name: str, address: str, output: str, force: bool, dry_run: bool) -> None:
     """Return a drained, failed or taken-over region to service.
@@ -212,20 +223,24 @@ def restore(name: str, address: str, output: str, force: bool, dry_run: bool) ->
     It gets back the homes and regional keys that `everwrite region take-over` has moved, without losing a write,
     once it has caught up.
     """
-    steps = call_node(address, "GET", "/v1/cluster").get("taken_regions", {}).get(name)
+    status = call_node(address, "GET", "/v1/cluster")
+    steps = status.get("taken_regions", {}).get(name)
     _show_steps(steps or [], output)
+    # Refuse before the failure declaration ends, which sends clients back.
+    if steps and (absent := [f"{x['region']}/{x['node']}" for x in status["nodes"] if not x["reachable"]]):
+        raise ServerError(f"{address}: undoing a takeover needs every node: start {', '.join(absent)}")
     if dry_run:
         _tell_plan(address, output, {"action": "restore", "region": name}, force=force)
         return
     approve(address, {"restore": {"region": name}})
     body = json.dumps({"region": name, "force": force}).encode()
     regions = call_node(address, "POST", "/v1/regions/restore", body)
-    if steps is not None:
-        _run_steps(address, "hand-back", name, force=force)
-    _tell(regions, output)
     for each in regions:
         for warning in each.get("warnings", ()):
             echo_line(f"warning: {warning}", err=True)
+    if steps is not None:
+        _run_steps(address, "hand-back", {"region": name})
+    _tell(regions, output)
 
 
 @region.command()

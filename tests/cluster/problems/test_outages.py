@@ -118,7 +118,7 @@ def test_a_lost_region(site, shape):
         assert re.search(r"writes to manual:.*`everwrite region take-over", site.must("status"))
         assert "home move" not in site.must("status")
 
-        assert "region take-over us" in operate(site, resumed)
+        assert "region take-over us" + " --force" * shape.startswith("two") in operate(site, resumed)
         eventually(lambda: serves(site), seconds=SECONDS)
         site.must("config", "set", "regions.eu.weight=0.5")
         assert "`everwrite" not in str(site.named("takeover") + site.named("region"))
@@ -201,7 +201,7 @@ def test_a_lost_witness_alone_and_with_a_region(site):
         witness.end()
         site.stop("us-0")
         site.see("stopped", "region us does not answer")
-        assert operate(site, resumed) == ["region take-over us"]
+        assert operate(site, resumed) == ["region take-over us --force"]
         eventually(lambda: serves(site), seconds=SECONDS)
         assert normalize(site, start) == ["region restore us"]
         eventually(lambda: ownership(site) == before, seconds=SECONDS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -22,6 +23,12 @@ if TYPE_CHECKING:
 __all__ = ["takeover_routes"]
 
 
+class HandBack(msgspec.Struct, forbid_unknown_fields=True):
+    """The region whose takeover to undo."""
+
+    region: str
+
+
 def takeover_routes(node: HttpNode) -> list[Route]:
     """The routes /v1/regions/take-over and /v1/regions/hand-back."""
 
@@ -31,17 +38,19 @@ def takeover_routes(node: HttpNode) -> list[Route]:
         body, view = await json_body(request, RegionRestore, '{"region": "apac"}'), await node.inspector.view()
         if body.region not in view.lost:
             raise ApiError(409, "region_refused", f"{body.region[:100]} is not a region that is down or expelled")
+        if body.region in view.unconfirmed and not body.force:
+            raise ApiError(409, "region_refused", f"this region may be cut off: if {body.region} is down, add --force")
         return await _run_first(node.takeover.steps(body.region, view, force=body.force))
 
-    @describe(body=RegionRestore)
+    @describe(body=HandBack)
     async def hand_back(request: Request) -> Response:
         """Undo the next step of a region's takeover. Repeat it until `done` is null."""
-        body = await json_body(request, RegionRestore, '{"region": "apac"}')
-        if not (steps := node.takeover.undo_steps(body.region, force=body.force)):
+        body = await json_body(request, HandBack, '{"region": "apac"}')
+        if not (steps := node.takeover.undo_steps(body.region)):
             node.takeover.forget(body.region)
         elif absent := sorted(node.inspector.members().keys() - (await node.inspector.view()).usage.keys()):
             raise ApiError(409, "region_refused", f"undoing a takeover needs every node: start {', '.join(absent)}")
-        elif not body.force and (state := node.health.health.states().get(body.region)) not in (*SERVING, None):
+        elif (state := node.health.health.states().get(body.region)) not in (*SERVING, None):
             # Writes would wait at their new home until it has its backlog.
             raise refused(f"{body.region} is {state.value}, and gets its keys back once it has caught up")
         return await _run_first(steps)
@@ -55,6 +64,7 @@ def takeover_routes(node: HttpNode) -> list[Route]:
 async def _run_first(steps: list[Step]) -> Response:
     for step in steps:
         if step.run:
-            await step.run()
+            if isinstance(shortfall := await step.run(), str):
+                return json_response({"done": shortfall, "partly": True})
             return json_response({"done": step.text})
     return json_response({"done": None})
