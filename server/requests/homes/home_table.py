@@ -152,10 +152,6 @@ class HomeTable:
         """Whether a key is regional, or its bucket or database has a home."""
         return self._buckets.level_of(key) > 0 or self.has_database_home(key)
 
-    def has_single_writer(self, key: bytes) -> bool:
-        """Whether a key, with the prefix of its database's number, has a home. Unlike `has_own`, it ignores drains."""
-        return Buckets({move.prefix: bool(move.region) for move, _ in self.moves()}).level_of(key) > 0
-
     def has_database_home(self, key: bytes) -> bool:
         """Whether one region writes the whole database of a key."""
         database = database_of(key)

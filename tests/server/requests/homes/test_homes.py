@@ -82,7 +82,6 @@ def test_a_cleared_prefix_is_global_once_its_last_homes_writes_have_arrived() ->
     assert table.refresh()
     assert (table.routes()[b"orders:us:"], table.lapsed_routes()[b"orders:us:"]) == (0, 0)
     assert [table.home_of(key) for key in (b"orders:us:1", b"orders:1")] == [None, "eu"]
-    assert [*map(table.has_single_writer, (b"orders:us:1", b"orders:1", b"cart"))] == [False, True, False]
 
 
 def test_of_two_moves_in_the_same_moment_one_counts_everywhere() -> None:
