@@ -100,6 +100,7 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
             names, _ = read_element_page(keys, None, SIZE_MAX, wanted, &page)
         if writers:
             _row_in(&keys.head, keys.own_origin).basis = keys.clock.last
+        keys.head.lifetime.basis = keys.clock.last  # or a late SET or delete would outdate this TTL
         store._check(delta_begin(keys) or put_expiry(&keys.delta, page.expiry_ms))
         for each in names:
             store._check(keys.load_element(kind, bytes_slice(each)))
@@ -157,7 +158,7 @@ def _override_locked(Store store, bytes key, dict positions, Store source):
         # The delete comes first, so that its guard does not name the late updates.
         store._check(min(keys.begin(name), 0) or put_tombstone(keys))
         _write_empty_state(keys, name, positions, Dot(0, 0))
-        # A newer tombstone cancels the expiry repairs that the delete has queued where late writes survived it.
+        # A newer tombstone outdates the late values, and on release 0.6 the repairs that the delete has queued.
         # Where deletes or evictions win, it must win too, or a late one would defeat the content.
         store._check(keys.begin(name))
         store._check(delta_begin_delete(keys) if stamps_writes(keys) else delta_begin(keys))
@@ -192,6 +193,8 @@ cdef int _write_empty_state(Keyspace keys, Slice name, dict positions, Dot delet
     keys.errors.check(min(keys.begin(name), 0) or delta_begin(keys))
     head_clear(&keys.theirs)
     keys.theirs.deleted = deleted
+    # A former owner keeps the birth of its late value, so later TTLs must have seen that.
+    keys.theirs.record.born = max(positions.values()) if keys.writes_lifetimes else 0
     # An earlier override may itself be a late write, which some replicas have skipped.
     for held in keys.head.rows[: keys.head.size]:
         if held.floor and not (held.counter or held.floor_total):
