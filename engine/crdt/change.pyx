@@ -225,7 +225,7 @@ cdef int _check_delta(Reader* parts, Dot dot) noexcept nogil:
             return status
         if part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
             return Status.ERR_DECODE
-        if part.tag == PartTag.PART_LIFETIME and part.flags & ADDS_ENTRY and not _entry_fits(part.value, dot):
+        if part.tag == PartTag.PART_LIFETIME and not _lifetime_fits(&part, dot):
             return Status.ERR_DECODE
         if part.tag == PartTag.PART_ELEMENT and part.kind == KIND_HIDDEN:
             return Status.ERR_DECODE
@@ -234,10 +234,13 @@ cdef int _check_delta(Reader* parts, Dot dot) noexcept nogil:
         first = False
 
 
-cdef bint _entry_fits(Slice stored, Dot dot) noexcept nogil:
-    cdef Reader r = reader_of(stored)
+cdef bint _lifetime_fits(const Part* part, Dot dot) noexcept nogil:
+    cdef Reader r = reader_of(part.value)
     cdef TtlEntry entry
-    get_ttl_entry(&r, &entry, dot)
+    if part.flags & ADDS_ENTRY:
+        get_ttl_entry(&r, &entry, dot)
+    if reader_left(&r) and not 0 < get_varint(&r) < dot.timestamp:
+        return False
     return not r.failed and reader_left(&r) == 0
 
 

@@ -217,7 +217,10 @@ cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
     if theirs.has_expiry:
         if mine.has_expiry and dot_compare(mine.expiry_dot, theirs.expiry_dot) == 0:
             return join_expiry(mine, theirs.expiry_dot, theirs.deadline)
-        if _covers(mine.rows, mine.size, theirs.expiry_dot):
+        # Release 0.6 gives a TTL to the delete that has missed it. This side may have that delete without the TTL.
+        if _covers(mine.rows, mine.size, theirs.expiry_dot) and not (
+            mine.has_expiry and mine.tombstone and dot_compare(mine.dot, theirs.expiry_dot) == 0
+        ):
             return Outcome.UNCHANGED
         return join_expiry(mine, theirs.expiry_dot, theirs.deadline)
     if mine.has_expiry and _covers(theirs.rows, theirs.size, mine.expiry_dot):

@@ -50,7 +50,7 @@ from everwrite.keys.swept cimport is_sweep_offered
 from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.ttl.hidden_writes cimport align_with_state, hide_writes, reveal_writes, split_named
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of, store_u64
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_varint, reader_left, reader_of, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
@@ -440,6 +440,13 @@ cdef int _delta_lifetime(Keyspace keys, const Change* change, const Part* part, 
     head.record.born = max(head.record.born, part.after, birth if part.flags & BEGINS_VALUE else 0)
     if part.flags & KEEPS_TTL:
         head.record.kept = max(head.record.kept, birth)
+    if part.flags & ADDS_ENTRY:
+        get_ttl_entry(&r, &entry, change.dot)
+    # The writer cannot list the stable entries that it has collected, and that this store may still hold.
+    cdef uint64_t stable = change.dot.timestamp - get_varint(&r) if reader_left(&r) else 0
+    for i in range(head.record.count, 0, -1):
+        if head.record.entries[i - 1].dot.timestamp <= stable:
+            remove_ttl_entries(head, head.record.entries[i - 1].dot)
     if part.flags & (REPLACES_ENTRIES | ADDS_ENTRY):
         remove_ttl_entries(head, change.dot)
     for i in range(part.dot_count):
@@ -449,7 +456,6 @@ cdef int _delta_lifetime(Keyspace keys, const Change* change, const Part* part, 
             return Status.ERR_MEMORY
     if not part.flags & ADDS_ENTRY or 0 < change.basis < head.deleted.timestamp:
         return Status.OK
-    get_ttl_entry(&r, &entry, change.dot)
     if part.flags & BEGINS_VALUE:
         entry.basis = entry.since = birth
     return add_ttl_entry(head, &entry)

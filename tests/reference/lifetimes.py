@@ -53,6 +53,10 @@ class Update:
     keeps_ttl: bool = False
     is_stable: bool = False
 
+    @property
+    def only_marks(self) -> bool:
+        return self.entry.counts and not self.entry.until and self.entry.since == self.time
+
 
 @dataclass
 class Lifetime:
@@ -69,7 +73,7 @@ def last_lifetime(entries: list[Update], life: Lifetime) -> Lifetime:
     """Entries whose intervals overlap are one lifetime."""
     for update in sorted(entries, key=lambda each: (each.entry.since, each.time)):
         entry = update.entry
-        if entry.counts and not entry.until:
+        if update.only_marks:
             continue
         if (life.deadline, 0) <= entry.since:
             life = Lifetime(
@@ -101,7 +105,7 @@ class View:
 
         stale = [each for each in self.entries if each.entry.basis < born]
         fresh = [each for each in self.entries if each.entry.basis >= born]
-        begun = min((each.entry.since for each in fresh if each.entry.until or not each.entry.counts), default=START)
+        begun = min((each.entry.since for each in fresh if not each.only_marks), default=START)
         start = max(born, begun) if born == self.born else born
         old = last_lifetime(stale, Lifetime())
         old_cut = min(old.end if START < old.end <= start else old.cut, start)
@@ -217,13 +221,20 @@ class Replica:
     def _incrby(self, view, update, entry, amount):
         update.action, update.value = "count", amount
         self._add(view, update, entry)
+        if view.register in view.shown and not view.register.keeps_ttl:
+            update.born = view.register.time
         if any(each.action == "count" and each.region == self.region for each in view.shown):
             return
         update.removes |= {each for each in view.writes if each.action == "count" and each.region == self.region}
         is_shared = any(each.region != self.region and not each.is_stable for each in self.updates)
-        has_own_entry = any(each.region == self.region for each in view.entries)
-        if view.shown and not view.life.deadline and is_shared and not has_own_entry:
-            update.entry = replace(entry, counts=True)
+        own = next((each for each in view.entries if each.region == self.region), None)
+        is_marked = own and own.entry.counts and not own.entry.until and own.entry.cut >= view.life.cut
+        is_cleared = own and view.register in view.shown and own.entry.basis < max(view.born, update.born)
+        if is_marked or (own and own.entry.until > (update.time[0] if is_cleared else 0)):
+            return
+        if view.shown and not view.life.deadline and is_shared:
+            since = view.life.since if own and not own.only_marks else entry.since
+            update.entry = replace(entry, since=since, counts=True)
 
     def _hset(self, view, update, entry, name, value=""):
         update.action, update.name, update.value = "add", name, value

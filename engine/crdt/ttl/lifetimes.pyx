@@ -196,6 +196,11 @@ cdef uint64_t newest_addition(const Head* head) noexcept nogil:
     return newest
 
 
+cdef inline bint _only_marks(const TtlEntry* entry) noexcept nogil:
+    """A counting mark with a `since` has replaced an entry that started the lifetime, and stands for it."""
+    return is_counting_mark(entry) and entry.since == entry.dot.timestamp
+
+
 cdef void _extend_lifetime(Lifetime* life, const TtlEntry* entry) noexcept nogil:
     """Add the next entry in the order of `since`. After a gap it starts a new lifetime."""
     if (life.end if life.is_evicted else timestamp_at(life.deadline)) <= entry.since:
@@ -221,7 +226,7 @@ cdef void _last_lifetime(const Head* head, uint64_t born, bint stale, Lifetime* 
         _extend_lifetime(life, &plain)
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        if (entry.basis < born) == stale and not is_counting_mark(entry):
+        if (entry.basis < born) == stale and not _only_marks(entry):
             _extend_lifetime(life, entry)
     for i in range(head.record.count):
         entry = &head.record.entries[i]
@@ -241,7 +246,7 @@ cdef uint64_t _start_of_value(const Head* head, uint64_t born) noexcept nogil:
     cdef size_t i
     for i in range(head.record.count if born == head.record.born else 0):
         entry = &head.record.entries[i]
-        if entry.basis >= born and not is_counting_mark(entry):
+        if entry.basis >= born and not _only_marks(entry):
             return max(born, entry.since)
     return born
 

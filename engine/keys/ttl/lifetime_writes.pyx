@@ -5,7 +5,8 @@ from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY, PART_LIFETIME, PART_REGISTER,
-    PART_REPLACEMENT, REGISTER_TOMBSTONE, Change, Part, change_parse, part_next, put_dot, put_register_end,
+    PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, change_parse, part_next, put_dot,
+    put_register_end,
 )
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
@@ -36,6 +37,7 @@ cdef struct Intent:
     # What the other parts of a delta do.
     Dot dot
     bint sets               # the register, as SET does
+    bint folds              # bit writes into the register
     bint deletes
     bint replaces
     bint writes             # an element
@@ -106,6 +108,7 @@ cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
         elif part.tag == PART_EXPIRY:
             intent.gives_ttl, intent.deadline, intent.evicts = True, part.deadline, part.flags & TTL_EVICTED != 0
         intent.sets |= part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags == 0)
+        intent.folds |= part.tag == PART_REGISTER and part.flags == REGISTER_FOLD
         intent.deletes |= part.tag == PART_REGISTER and part.flags == REGISTER_TOMBSTONE
         intent.replaces |= part.tag == PART_REPLACEMENT
         intent.ends_ttl |= part.tag == PART_DEADLINE_OVER
@@ -259,15 +262,35 @@ cdef bint _joins_count(Keyspace keys, const Intent* intent) noexcept nogil:
     """Whether this is the origin's first increment of another region's key, whose TTL may be on its way."""
     cdef const Head* head = &keys.head
     cdef const Row* own = rows_find(head.rows, head.size, keys.own_origin)
-    cdef bint is_persistent = head.lifetime.end == UINT64_MAX
-    if head_deadline(head) or is_persistent or find_ttl_entry(head, keys.own_origin) != NULL:
+    cdef const TtlEntry* entry = find_ttl_entry(head, keys.own_origin)
+    cdef bint is_cleared, is_persistent = head.lifetime.end == UINT64_MAX
+    if head_deadline(head) or is_persistent:
+        return False
+    # The mark replaces the origin's entry. Of TTLs, only one that has passed and that a SET has cleared may go.
+    if entry != NULL and entry.until:
+        is_cleared = head.has_register and not head.tombstone and entry.basis < birth_of_value(head)
+        if not is_cleared or timestamp_at(entry.until) > intent.dot.timestamp:
+            return False
+    if entry != NULL and is_counting_mark(entry) and entry.cut >= head.lifetime.cut:
         return False
     if intent.counts_string and own != NULL and row_live(own):
         return False
     if not intent.counts_string and own != NULL and own.context > max(head.lifetime.cut, head.record.born):
-        if not vector_covers(keys.key_horizon(), own.origin, own.context):
+        if not (vector_covers(keys.key_horizon(), own.origin, own.context) or (entry != NULL and entry.is_removal)):
             return False
     return _newest_unstable_update(keys, keys.own_origin) != 0 and has_other_writers(keys)
+
+
+cdef void _keep_start(Keyspace keys, const TtlEntry* own, LifetimePlan* plan) noexcept nogil:
+    """If the origin's entry has started a lifetime, the one that replaces it must go on hiding the earlier writes."""
+    if own != NULL and not (is_counting_mark(own) and own.since == own.dot.timestamp):
+        plan.actions |= ADDS_ENTRY
+        plan.entry.since = keys.head.lifetime.since
+
+
+cdef inline bint _has_unrecorded_birth(Keyspace keys) noexcept nogil:
+    """Whether only the register tells which TTLs are stale. A fold, or a delete that updates survive, ends that."""
+    return birth_of_value(&keys.head) > keys.head.record.born and has_other_writers(keys)
 
 
 cdef void _plan_update(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
@@ -278,9 +301,11 @@ cdef void _plan_update(Keyspace keys, const Intent* intent, LifetimePlan* plan) 
         _plan_ttl(keys, deadline, plan)     # or it would pass for a write that has missed the TTL
     elif intent.writes and own != NULL and is_counting_mark(own):
         plan.actions, plan.lists_entries = REPLACES_ENTRIES, False
+        _keep_start(keys, own, plan)
     elif not intent.writes and _joins_count(keys, intent):
         # A rate limiter sets its TTL once. Late increments must not make it permanent.
         plan.actions, plan.lists_entries, plan.entry.ends_late_writes = REPLACES_ENTRIES | ADDS_ENTRY, False, True
+        _keep_start(keys, own, plan)
 
 
 cdef int _put_plan(Keyspace keys, const LifetimePlan* plan) noexcept nogil:
@@ -290,13 +315,18 @@ cdef int _put_plan(Keyspace keys, const LifetimePlan* plan) noexcept nogil:
     cdef size_t i, count = head.record.count - (find_ttl_entry(head, keys.own_origin) != NULL) if lists else 0
     keys.encoded.size = 0
     cdef int status = put_ttl_entry(&keys.encoded, &plan.entry) if plan.actions & ADDS_ENTRY else Status.OK
+    cdef uint64_t stable = stamp_basis(keys, buffer_slice(&keys.key), False) if lists else 0
+    if 1 < stable < plan.entry.dot.timestamp:
+        status = status or put_varint(&keys.encoded, plan.entry.dot.timestamp - stable)
     status = status or put_u8(&keys.delta, PART_LIFETIME) or put_u8(&keys.delta, <uint8_t>plan.actions)
     status = status or put_varint(&keys.delta, plan.born) or put_slice(&keys.delta, buffer_slice(&keys.encoded))
     status = status or put_varint(&keys.delta, count + lists_register)
     for i in range(head.record.count if lists else 0):
         if head.record.entries[i].dot.origin != keys.own_origin:
             status = status or put_dot(&keys.delta, head.record.entries[i].dot)
-    return status or (put_dot(&keys.delta, head.expiry_dot) if lists_register else <int>Status.OK)
+    if lists_register:
+        status = status or put_dot(&keys.delta, head.dot if head.has_missed_ttl else head.expiry_dot)
+    return status
 
 
 cdef inline bint _may_need_lifetime(Keyspace keys, const Change* change) noexcept nogil:
@@ -304,7 +334,7 @@ cdef inline bint _may_need_lifetime(Keyspace keys, const Change* change) noexcep
     cdef size_t size = change.parts.size
     if keys.head.has_record or keys.head.has_expiry or keys.head.size > (head_kind(&keys.head) != 0):
         return True
-    if keys.head.size and keys.head.rows[0].origin != keys.own_origin:
+    if (keys.head.size and keys.head.rows[0].origin != keys.own_origin) or _has_unrecorded_birth(keys):
         return True
     return size >= EXPIRY_PART_BYTES and (
         change.parts.data[0] == PART_REGISTER or change.parts.data[size - EXPIRY_PART_BYTES] == PART_EXPIRY
@@ -344,11 +374,13 @@ cdef int put_lifetime(Keyspace keys) noexcept nogil:
         plan.entry.is_evicted = intent.evicts
     elif adds:
         _plan_update(keys, &intent, &plan)
+    if (intent.folds or (adds and not (intent.sets or intent.ends_ttl))) and _has_unrecorded_birth(keys):
+        plan.born = max(plan.born, birth_of_value(head))
 
     cdef int status = Status.OK
     if plan.removes_hidden and head_hides_writes(head):
         status = _put_hidden_parts(keys, not (intent.sets or intent.deletes))
-    if plan.actions or (head.has_record and intent.gives_ttl and not register_deadline(head)):
+    if plan.actions or plan.born or (head.has_record and intent.gives_ttl and not register_deadline(head)):
         status = status or _put_plan(keys, &plan)
     return status
 

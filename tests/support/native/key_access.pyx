@@ -150,3 +150,8 @@ def keep_notes(Store store not None, bint wanted=True):
         store.lock()
     store.keyspace.notes.wanted = wanted
     store.unlock()
+
+
+def replace_entry(Store store not None, bytes entry_key not None, bytes value not None):
+    """Overwrite a stored entry, bypassing the log, the digests and the indexes."""
+    store.keyspace.lsm[entry_key] = value

@@ -138,6 +138,24 @@ def test_a_ttl_that_was_cleared_before_an_update_does_not_return_with_a_delete(r
     assert [(db[KEY], db.ttl(KEY)) for db in (survivor, deleter)] == [(b"107", None)] * 2
 
 
+def test_an_update_after_a_set_does_not_get_an_older_ttl_of_a_third_store(replicas):
+    stores = expirer, survivor, deleter = replicas(3)
+    limit(expirer, KEY, UPDATES["counter"])
+    at(10, *stores)
+    survivor[KEY] = b"5"
+    access.increment(survivor, KEY, 7)
+    at(20, *stores)
+    access.increment(deleter, KEY, 1)
+    del deleter[KEY]
+    at(60_000, *stores)
+    for sender in (expirer, survivor):
+        send_changes(sender, deleter)
+    access.increment(deleter, KEY, 100)
+    collect_garbage(*stores)
+    assert len({db.digest() for db in stores}) == 1
+    assert (int(deleter[KEY]) >= 107, deleter.ttl(KEY)) == (True, None)
+
+
 def run_limiters(stores, draw, update, keys):
     """Random requests and deletes. Each store's own updates travel separately, as those of a node do."""
     elapsed_ms, members = 0, [db.store_id for db in stores]

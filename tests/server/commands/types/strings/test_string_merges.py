@@ -7,6 +7,7 @@ import pytest
 
 from everwrite.bindings import discarded
 from everwrite.crdt.need import Need
+from tests.engine.keys.test_yielding import ordered
 from tests.support import eventually, native
 from tests.support.regions import regions
 from tests.support.stores import exchange
@@ -112,3 +113,27 @@ def test_reads_of_a_shared_bitmap_follow_every_kind_of_change(tmp_path, size):
             assert region("bitcount", key, first, last, "bit") == bits[first : last + 1].count("1")
             assert region("bitpos", key, 1, first, last, "bit") == bits.find("1", first, last + 1)
             assert (region("get", key) or b"") == value
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_a_fold_does_not_revive_the_ttl_of_a_replaced_value(tmp_path, has_arrived):
+    with regions(tmp_path, 2, shared=True) as (a, b):
+        a.run(f"set k 1 / expireat k {FAR}")
+        b.after(a)("set", "k", 2)
+        if has_arrived:
+            exchange(a.store, b.store)
+        b.run("setbit k 7 1 / incr k")
+        exchange(a.store, b.store)
+        assert [region.run("get k / ttl k") for region in (a, b)] == [[b"4", -1]] * 2
+
+
+@pytest.mark.parametrize("writes_entries", [False, True])
+def test_a_fold_of_an_ordered_set_does_not_revive_an_expired_ttl(tmp_path, writes_entries):
+    with regions(tmp_path, 1, shared=True) as (home,):
+        home.store.enable_lifetime_records(writes_entries)
+        home.run("set k 1 px 1")
+        home.store.enable_lifetime_records()
+        eventually(lambda: not home("exists", "k"))
+        with ordered(home.store):
+            assert native.put(home.store, b"k", b"2", condition="absent")
+        assert home.run("setbit k 7 1 / incr k / get k / ttl k")[1:] == [4, b"4", -1]

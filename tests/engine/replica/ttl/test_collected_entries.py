@@ -1,0 +1,117 @@
+"""A TTL does not depend on which replicas have compacted the key's entries away."""
+
+import pytest
+
+from everwrite.bindings import access
+from tests.engine.replica.ttl.test_lifetime_records import KEY, at, sharing
+from tests.support.stores import collect_garbage, exchange, send_changes
+
+INCREMENTS = {
+    "counter": lambda db: access.increment(db, KEY, 1),
+    "hash": lambda db: db.map(KEY).increment(b"hits", 1),
+}
+every_increment = pytest.mark.parametrize("increment", INCREMENTS.values(), ids=INCREMENTS)
+
+
+def compact_only(compacting, *stores):
+    for _ in range(2):
+        exchange(*stores)
+        for db in stores:
+            db.report()
+    exchange(*stores)
+    compacting.collect([db.store_id for db in stores])
+    compacting.compact_all(keep_log=True)
+
+
+@pytest.mark.parametrize("is_refilled", [False, True])
+def test_a_ttl_replaces_a_persist_that_its_writer_has_collected(is_refilled):
+    a, b = sharing(2, keys=())
+    a.put(KEY, b"1", ttl=100)
+    a.persist(KEY)
+    if is_refilled:
+        del a[KEY]
+    compact_only(b, a, b)
+    if is_refilled:
+        access.increment(b, KEY, 1)
+    b.expire(KEY, 10)
+    send_changes(b, a)
+    assert (a.ttl(KEY), b.ttl(KEY)) == (10, 10)
+    collect_garbage(a, b)
+    assert (a.ttl(KEY), b.ttl(KEY), a.digest()) == (10, 10, b.digest())
+
+
+def test_a_renewal_replaces_a_short_ttl_that_its_writer_has_collected():
+    a, b = sharing(2, keys=())
+    a.map(KEY)[b"user"] = b"1"
+    a.expire(KEY, 100)
+    exchange(a, b)
+    a.expire(KEY, 2)
+    at(5, a, b)
+    b.expire(KEY, 1000)
+    compact_only(b, a, b)
+    b.expire(KEY, 2000)
+    send_changes(b, a)
+    assert [(dict(db.map(KEY)), db.ttl(KEY)) for db in (a, b)] == [({b"user": b"1"}, 2000)] * 2
+
+
+def test_a_ttl_spares_a_concurrent_one_that_is_not_stable():
+    a, b = sharing(2)
+    compact_only(b, a, b)
+    a.expire(KEY, 1000)
+    at(1, a, b)
+    b.expire(KEY, 5)
+    exchange(a, b)
+    assert (a.ttl(KEY), b.ttl(KEY)) == (999, 999)
+
+
+def count_without_the_ttl(a, b, increment):
+    """The second store gets the first increment of a window, but its TTL only after that has passed."""
+    send_changes(a, b)
+    a.expire(KEY, 10)
+    increment(b)
+    at(200, a, b)
+    increment(b)
+    exchange(a, b)
+    assert (a.kind(KEY), b.kind(KEY)) == ("none", "none")
+
+
+@every_increment
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_a_rate_limiter_ends_in_the_store_that_removed_its_last_window(increment, is_concurrent):
+    a, b = sharing(2, keys=())
+    increment(b)
+    b.expire(KEY, 10)
+    exchange(a, b)
+    at(100, a, b)
+    assert b.reap_expired()
+    if not is_concurrent:
+        compact_only(a, a, b)
+    at(101, a, b)
+    increment(a)
+    count_without_the_ttl(a, b, increment)
+
+
+def test_a_rate_limiter_that_starts_with_a_set_ends_in_the_store_that_set_its_last_ttl():
+    a, b = sharing(2, keys=())
+    INCREMENTS["counter"](b)
+    b.expire(KEY, 10)
+    exchange(a, b)
+    at(100, a, b)
+    a[KEY] = b"1"
+    count_without_the_ttl(a, b, INCREMENTS["counter"])
+
+
+def test_a_counting_mark_keeps_the_cut_of_the_entry_that_it_replaces():
+    a, b, c = sharing(3, keys=())
+    b.map(KEY).increment(b"hits", 1)
+    b.expire(KEY, 10)
+    exchange(b, c)
+    c.map(KEY)[b"expired"] = b"1"
+    at(100, a, b, c)
+    assert b.reap_expired()
+    a.map(KEY).increment(b"hits", 1)
+    send_changes(a, b)
+    b.map(KEY).increment(b"hits", 1)
+    b.map(KEY)[b"plain"] = b"1"
+    exchange(a, b, c)
+    assert [dict(db.map(KEY)) for db in (a, b, c)] == [{b"hits": b"2", b"plain": b"1"}] * 3
