@@ -89,18 +89,21 @@ def test_a_key_that_is_created_after_the_delete_does_not_get_it(four, has_arrive
     assert shown == dict.fromkeys(CREATIONS, -1)
 
 
-def test_folding_a_bitmap_keeps_it(four):
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_folding_a_bitmap_keeps_it(four, is_idle):
     survivor, deleter, third, _ = four
     stores = [region.store for region in four]
     survivor.pipeline([("setbit", "k", 64 * n, 1) for n in range(400)])
     miss_ttl(survivor, deleter, "k", "setbit K 1 1")
     collect_garbage(*stores)
     assert third("bitcount", "k") == 401
-    for store in stores:
-        fold_idle_bitmaps(store)
-    assert [region("expiretime", "k") for region in four] == [FAR] * 4
     before = third("memory", "usage", "k")
-    third.pipeline([("setbit", "k", 1, n % 2) for n in range(3000)])
+    if is_idle:
+        for store in stores:
+            fold_idle_bitmaps(store)
+    else:
+        third.pipeline([("setbit", "k", 1, n % 2) for n in range(3000)])
+    assert [region("expiretime", "k") for region in four] == [FAR] * 4
     assert third("memory", "usage", "k") < before, "it was not folded"
     exchange(*stores)
     assert [region("expiretime", "k") for region in four] == [FAR] * 4
