@@ -120,9 +120,9 @@ class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         msgspec.Meta(description="Log a client in as the user that its certificate names by common name or URI."),
     ] = None
     plain_port: Annotated[
-        int,
-        msgspec.Meta(ge=0, le=65535, description="Further port for Redis clients, without TLS; 0: none."),
-    ] = 0
+        Annotated[int, msgspec.Meta(ge=0, le=65535)] | None,
+        msgspec.Meta(description="Further port for Redis clients, without TLS."),
+    ] = None
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
