@@ -27,7 +27,7 @@ def decoded(reply):
 def site(tmp_path_factory):
     """Region eu has two shards. `home:` is written in us, whose nodes are a leader and a follower."""
     with empty_site(tmp_path_factory.mktemp("callers")) as site:
-        site.build(*EU, "us-0", "us-1", each={name: {"replication_factor": 1} for name in EU})
+        site.build(*EU, "us-0", "us-1", each={name: {"replication_factor": 1, "spread": True} for name in EU})
         site.must("home", "move", "home:", "us")
         site.ask("eu-0", "ACL", "SETUSER", "app", "on", ">app-secret", "~home:*", "~k*", "+@all")
         for name in site.running:

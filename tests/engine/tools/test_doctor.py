@@ -327,6 +327,8 @@ def test_without_manifest_footer_and_properties_all_is_uncertain(tmp_path: Path)
 def test_damage_in_the_middle_of_the_log(tmp_path: Path) -> None:
     with everwrite.open(tmp_path / "db", "os", segment_bytes=1 << 14, background=False) as db:
         fill(db)
+    # The first TTL raises the store's format, which closing records by a flush. Only the log holds the next writes.
+    with everwrite.open(tmp_path / "db", "os", segment_bytes=1 << 14, background=False) as db:
         for i in range(300):
             db.map(b"map")[b"%d" % i] = b"value" * 5
         held = content(db)

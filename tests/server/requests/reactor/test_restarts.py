@@ -250,7 +250,7 @@ PENDING += "; xreadgroup group g c streams k >"
     ids=lambda commands: "-".join(dict.fromkeys(command.split()[0] for command in commands.split(";"))),
 )
 def test_no_command_on_a_large_key_waits_for_the_device(tmp_path, monkeypatch, commands):
-    monkeypatch.setattr(Serving, "home_table", SimpleNamespace(home_of_all=lambda _keys: None))
+    monkeypatch.setattr(Serving, "home_table", SimpleNamespace(home_of_all=lambda _keys: None, routes=dict))
     with ExitStack() as stack:
         twins = Twins(stack, tmp_path)
         for node in twins.model, twins.cold:
