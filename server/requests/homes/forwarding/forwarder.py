@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -66,8 +66,6 @@ __all__ = ["HomeForwarder"]
 ANSWER_SECONDS: Final = 2.0
 # A command that may have run is given up when its home has not answered for so long. It outlasts a failover.
 ASKED_SECONDS: Final = 12.0
-# The same for a home that cannot be asked any more: no node of this region reaches it, and it does not fail over.
-LOST_SECONDS: Final = 5.0
 # After an unanswered request, further ones enter the home through another node for so long.
 RELAYED_SECONDS: Final = 30.0
 # How often a reply that waits for the home's log checks on the home.
@@ -410,7 +408,7 @@ class HomeForwarder:
             for index, keys, writes in shipment.commands()
             if doubted is None or index in doubted
         ]
-        while self._may_answer(shipment, heard_at):
+        while trio.current_time() < heard_at + ASKED_SECONDS and self._cut_of(shipment) is None:
             age = trio.current_time() - shipment.sent_at + ANSWER_SECONDS
             inquiry = Inquiry(
                 leader.node, shipment.attempt, age, doubted is not None, request, leader.origin, tenure, shipment.since,
@@ -429,7 +427,7 @@ class HomeForwarder:
         frontier, level = result.frontier, shipment.level
         began = heard_at = trio.current_time()
         while not await self._logs.reach(frontier, level, min(deadline, trio.current_time() + RECHECK_SECONDS)):
-            if trio.current_time() >= deadline or not self._may_answer(shipment, heard_at):
+            if trio.current_time() >= min(deadline, heard_at + ASKED_SECONDS) or self._cut_of(shipment) is not None:
                 return False
             if (later := await self._ask(shipment.home, Look(""))) is not None and later.status is Status.RAN:
                 frontier, heard_at = frontier.after_failovers(later.frontier), trio.current_time()
@@ -437,20 +435,11 @@ class HomeForwarder:
             self._keeps_up_until[shipment.home] = trio.current_time() + 2 * KEEPING_UP_SECONDS
         return True
 
-    def _may_answer(self, shipment: _Shipment, heard_at: float) -> bool:
-        """Whether to go on asking a home that has been silent since then."""
-        is_lost = not (self._homes.regions().get(shipment.home) or any(x.voters for x in self._moves_of(shipment)))
-        patience = LOST_SECONDS if is_lost else ASKED_SECONDS
-        return trio.current_time() < heard_at + patience and self._cut_of(shipment) is None
-
-    def _moves_of(self, shipment: _Shipment) -> Iterable[Move]:
-        keys = [key for _, keys, writes in shipment.commands() if writes for key in keys]
-        return {each.prefix: each for each in self._table.homes_of(keys)}.values()
-
     def _cut_of(self, shipment: _Shipment) -> int | None:
         """If its home was deposed since: the timestamp above which the new home lacks its leader's writes."""
+        keys = [key for _, keys, writes in shipment.commands() if writes for key in keys]
         cuts = []
-        for move in self._moves_of(shipment):
+        for move in {each.prefix: each for each in self._table.homes_of(keys)}.values():
             ends = [each.cut for each in move.fences if each.region == shipment.home and each.cut is not None]
             if is_order(move.prefix) and not (move.acknowledged or self._homes.regions().get(shipment.home)):
                 # Without a fence, what the lost home has run beyond the cut merges if it returns.
