@@ -3,19 +3,15 @@
 cimport cython
 from libc.stdint cimport INT64_MAX, int64_t
 
-from everwrite.crdt.state cimport ElementDot, element_encode
-from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.types.json.json_format cimport JSON_OBJECT
 from everwrite.types.json.json_view cimport JsonNode, JsonView
-from everwrite.util.arguments cimport slice_bytes
-from everwrite.util.coding cimport buffer_slice
 
 from everwrite.errors import TooLargeError
 from everwrite.storage.scratch_map import ScratchMap
 from everwrite.types.json.json_parts import LargeContainer
 
-__all__ = ["read_lazily", "shown_entries"]
+__all__ = ["read_lazily"]
 
 cdef enum:
     PAGE_CHILDREN = 1024
@@ -84,36 +80,6 @@ cdef class _DocumentReader:
                 child = self.view.load(parent.below(step))
                 value = self.value_of(child)
             yield child.key, value
-
-
-def shown_entries(Keyspace keys not None):
-    """Yield (name, encoded element) of all that the loaded document shows, with one write each at most, and no runs.
-
-    Needs the lock.
-    """
-    cdef JsonView view = JsonView.__new__(JsonView)
-    cdef JsonNode node
-    view.keys = keys
-    levels = [iter([view.load_root()])]
-    while levels:
-        if (node := next(levels[len(levels) - 1], None)) is None:
-            levels.pop()
-            continue
-        yield node.name, _shown_element(view, node)
-        if node.container:
-            levels.append(_walk_children(view, node))
-
-
-cdef bytes _shown_element(JsonView view, JsonNode node):
-    cdef Keyspace keys = view.keys
-    view.load_writes(node.name)
-    cdef const ElementDot* write = view.winner(b"" if node.parent is None else node.parent.hidden)
-    keys.element.size = write != NULL
-    if write != NULL:
-        keys.element.dots[0] = write[0]
-    keys.encoded.size = 0
-    view.check(element_encode(&keys.element, &keys.encoded))
-    return slice_bytes(buffer_slice(&keys.encoded))
 
 
 def _walk_children(JsonView view, JsonNode node):

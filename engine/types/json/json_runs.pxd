@@ -50,6 +50,5 @@ cdef RunMask json_masks_of(const Element* element) noexcept nogil       # their 
 cdef bint json_run_is_gone(const Element* element) noexcept nogil
 # The name of the run that may have an item, written over `into`. The item's offset plus 1, 0 if none can, or an error.
 cdef int json_run_name(Slice item, Buffer* into) noexcept nogil
-cdef list json_run_item_names(bytes run)
 # Whether the loaded key has an implied write of an element: 1, 0 or an error. Its number goes to `text`, unless NULL.
 cdef int json_implied_write(Keyspace keys, Slice name, Dot* dot, Buffer* text) noexcept nogil

@@ -234,12 +234,6 @@ cdef bytes _run_item_step(Slice run, int offset):
         buffer_free(&step)
 
 
-cdef list json_run_item_names(bytes run):
-    cdef Slice step = json_last_step(bytes_slice(run))
-    cdef int offset
-    return [run[: len(run) - step.size] + _run_item_step(step, offset) for offset in range(JSON_RUN_ITEMS)]
-
-
 cdef int json_run_name(Slice item, Buffer* into) noexcept nogil:
     cdef Slice step = json_last_step(item)
     cdef size_t step_at = item.size - step.size

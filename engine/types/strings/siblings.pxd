@@ -24,8 +24,3 @@ cdef inline bint shows_siblings(const Head* head) noexcept nogil:
 cdef inline bint acts_as_string(Keyspace keys, int kind) noexcept nogil:
     """Where there are policies, a multi-value register is the siblings of a string."""
     return kind == KIND_STRING or (kind == KIND_MULTI and keys.has_policies)
-
-
-cdef inline bint is_set_anew(Keyspace keys, int kind) noexcept nogil:
-    """Whether what the loaded key holds, after the removal of a `kind`, is a SET under the policy `siblings`."""
-    return kind == KIND_MULTI and keys.keeps_siblings(keys.loaded_key()) and head_kind(&keys.head) != 0
