@@ -3,6 +3,7 @@
 import random
 import re
 import socket
+import time
 import urllib.request
 from contextlib import contextmanager
 
@@ -10,6 +11,7 @@ import hiredis
 import pytest
 import redis
 
+from everwrite.server.requests.homes.forwarding.forwarder import KEEPING_UP_SECONDS
 from tests.cluster.failover.test_homes import configure, reply_of
 from tests.cluster.processes import HOST, Region, http_get
 from tests.support import eventually
@@ -156,7 +158,8 @@ def test_a_lock_brings_the_data_of_its_last_holder_in_both_directions(nodes, cli
 
 @pytest.mark.parametrize("behind", ["home", "client"])
 def test_a_write_that_cannot_wait_for_the_backlog_has_no_effect(client, there, behind):
-    lag(client if behind == "home" else there, 3)
+    lag(client if behind == "home" else there, 4)
+    time.sleep(2 * KEEPING_UP_SECONDS)  # a region that has just caught up is trusted for so long, and its writes run
     client.execute_command("EW.DEADLINE", 1000)
     with pytest.raises(redis.BusyLoadingError, match=r"have yet to reach .* nothing was done"):
         client.incr(f"orders:{behind}")
