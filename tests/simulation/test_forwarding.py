@@ -137,7 +137,7 @@ async def _at_once(*_):
     [
         (RegionLogs, "reach", _at_once, "stale data"),
         (RegionLogs, "written_here", lambda *_: Frontier(), "stale data"),
-        (HomeServer, "_inquire", lambda self, *_: _not_run(self), "twice|lost|transfers"),
+        (HomeServer, "_inquire", lambda self, *_: _not_run(self), "twice|lost|transfers|refused pushes"),
     ],
 )
 def test_a_planted_fault_is_found(monkeypatch, owner, name, planted, found):

@@ -263,14 +263,13 @@ cdef class BatchExchange:
                 found.append((i, self.queue.keys_of(batch, batch.slots[i]), batch.slots[i].writes))
         return found
 
-    def is_abandoned(self, uint64_t number):
-        """Whether a batch that was sent has a command that is not to run any more."""
+    def abandoned_in(self, uint64_t number):
+        """The indexes of the commands of a batch that was sent, whose clients have left."""
         cdef Batch* batch = batch_find(self.queue.batches, number)
         cdef size_t i
-        for i in range(batch.count if batch != NULL else 0):
-            if batch.slots[i] == NULL or self.queue.is_abandoned(batch.slots[i]):
-                return True
-        return batch == NULL
+        if batch == NULL:
+            return {0}
+        return {i for i in range(batch.count) if batch.slots[i] == NULL or self.queue.is_abandoned(batch.slots[i])}
 
     def answered(self, uint64_t number, bytes replies not None, bint more, str refused):
         """Take replies to a batch; see `Frontend.forwarded`."""

@@ -48,17 +48,18 @@ from everwrite.server.requests.homes.forwarding.messages import (
     Status,
     Wait,
 )
-from everwrite.server.requests.homes.forwarding.server import UNKNOWN_OUTCOME
+from everwrite.server.requests.homes.forwarding.server import KEPT_SECONDS, UNKNOWN_OUTCOME
+from everwrite.server.requests.homes.forwarding.unclaimed_pops import UnclaimedPops
 from everwrite.server.requests.homes.homes import Homes, refused
 from everwrite.server.requests.homes.moves import Move, is_order
 from everwrite.server.requests.homes.order_table import HERE
 from everwrite.server.requests.rpc.error_replies import error_reply
+from everwrite.server.requests.rpc.remote import Remote, request_of
 from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, no_answer, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.reactor.frontend import Frontend
-    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["HomeForwarder"]
 
@@ -79,6 +80,7 @@ KEEPING_UP_SECONDS: Final = 0.5
 
 _NOT_RUN: Final = Result(Status.NOT_RUN)
 _IN_DOUBT: Final = b"-WRITETIMEOUT "
+_NOT_DONE: Final = b"-LOADING ", b"-UNAVAILABLE ", b"-OVERLOADED "
 
 
 @dataclass(slots=True, eq=False)
@@ -91,7 +93,9 @@ class _Shipment:
     level: Level
     deadline: float  # it does not start later
     commands: Callable[[], Sequence[tuple[int, list[bytes], bool]]]  # as `BatchExchange.commands_of`
-    is_abandoned: Callable[[], bool] = bool
+    abandoned: Callable[[], set[int]] = set
+    patience: float = ASKED_SECONDS  # with a silent home
+    withheld: Result | None = None  # its home fell silent before this region had caught up
     # Of the newest attempt:
     attempt: int = 0
     sent_at: float = 0.0
@@ -282,9 +286,11 @@ class HomeForwarder:
             records = batch.request_id and leader.tenure and level is not Level.ONE and not batch.flags & LEADERLESS
             batch = replace(batch, tenure=leader.tenure) if records else replace(batch, request_id=0, tenure=0)
             deadline = trio.current_time() + batch.timeout_ms / 1000
-            is_abandoned = partial(frontend.exchange.is_abandoned, number)
+            abandoned = partial(frontend.exchange.abandoned_in, number)
+            shipment = _Shipment(home, leader, batch, level, deadline, commands, abandoned)
             with self.counting(home, batch.count):
-                result = await self._ship(_Shipment(home, leader, batch, level, deadline, commands, is_abandoned))
+                result = await self._ship(shipment)
+            self._check_claims(shipment, batch, result)
         if result is None or not (result.replies or result.by_index or result.status is Status.UNKNOWN):
             await trio.sleep(RETRY_SECONDS)  # the home may refuse them for a while
         if result is not None and result.status is Status.RAN:
@@ -295,6 +301,28 @@ class HomeForwarder:
             frontend.resolve(number, unknown | result.by_index, complete=True)
         else:
             frontend.resolve(number, {} if result is None else result.by_index, complete=True)
+
+    def _check_claims(self, shipment: _Shipment, batch: Forward, result: Result) -> None:
+        """Have the pops undone whose clients have left, or will not learn their outcome."""
+        unclaimed = range(batch.count) if result.status is Status.UNKNOWN else shipment.abandoned()
+        if unclaimed and self._nursery is not None:
+            commands = shipment.commands()
+            shipment.commands = lambda: commands  # the reactor is about to forget them
+            if pops := UnclaimedPops(batch, (each for each in commands if each[0] in unclaimed)):
+                spawn(self._nursery, self._put_back, shipment, pops, result)
+
+    async def _put_back(self, shipment: _Shipment, pops: UnclaimedPops, result: Result) -> None:
+        if result.status is Status.UNKNOWN:
+            shipment.patience = KEPT_SECONDS
+            result = shipment.withheld or await self._inquire(shipment)
+            if not await self._catch_up(shipment, result, math.inf):
+                return
+        for words in pops.undo(dict(enumerate(split_replies(result.replies))) | result.by_index):
+            while True:
+                reply = await self._remote.run_anywhere(request_of(words), Level.LOCAL_QUORUM, 2, ASKED_SECONDS)
+                if not reply.startswith(_NOT_DONE):
+                    break
+                await trio.sleep(RECHECK_SECONDS)
 
     def _barred(self, home: str, commands: Callable[[], Sequence[tuple[int, list[bytes], bool]]]) -> Result | None:
         """The refusals of the commands whose keys must not go to their home."""
@@ -354,7 +382,7 @@ class HomeForwarder:
         """Returns a result with the status RAN, RECOVERED, NOT_RUN or UNKNOWN."""
         home, level, after, caught_up = shipment.home, shipment.level, None, False
         while (own := await self._logs.frontier(level, shipment.deadline)) is not None:
-            if trio.current_time() >= shipment.deadline or self.is_paused(home) or shipment.is_abandoned():
+            if trio.current_time() >= shipment.deadline or self.is_paused(home) or shipment.abandoned():
                 break
             written = self._logs.written_here(own)
             after = written if after is None else after.after_failovers(written)
@@ -369,6 +397,7 @@ class HomeForwarder:
                 if result.status is Status.RAN:
                     self._lags.pop(home, None)
                 if (result.replies or result.by_index) and not await self._catch_up(shipment, result, math.inf):
+                    shipment.withheld = result
                     return self._given_up(shipment)
                 return result
         return _NOT_RUN
@@ -408,7 +437,7 @@ class HomeForwarder:
             for index, keys, writes in shipment.commands()
             if doubted is None or index in doubted
         ]
-        while trio.current_time() < heard_at + ASKED_SECONDS and self._cut_of(shipment) is None:
+        while trio.current_time() < heard_at + shipment.patience and self._cut_of(shipment) is None:
             age = trio.current_time() - shipment.sent_at + ANSWER_SECONDS
             inquiry = Inquiry(
                 leader.node, shipment.attempt, age, doubted is not None, request, leader.origin, tenure, shipment.since,
@@ -427,7 +456,7 @@ class HomeForwarder:
         frontier, level = result.frontier, shipment.level
         began = heard_at = trio.current_time()
         while not await self._logs.reach(frontier, level, min(deadline, trio.current_time() + RECHECK_SECONDS)):
-            if trio.current_time() >= min(deadline, heard_at + ASKED_SECONDS) or self._cut_of(shipment) is not None:
+            if trio.current_time() >= min(deadline, heard_at + shipment.patience) or self._cut_of(shipment) is not None:
                 return False
             if (later := await self._ask(shipment.home, Look(""))) is not None and later.status is Status.RAN:
                 frontier, heard_at = frontier.after_failovers(later.frontier), trio.current_time()

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.rpc.remote import Remote
 
-__all__ = ["UNKNOWN_OUTCOME", "HomeServer"]
+__all__ = ["KEPT_SECONDS", "UNKNOWN_OUTCOME", "HomeServer"]
 
 UNKNOWN_OUTCOME: Final = (
     b"-WRITETIMEOUT the home region was sent this write and was lost before it answered: whether it was done is "
@@ -52,8 +52,8 @@ UNKNOWN_OUTCOME: Final = (
 OWN_PART: Final = 0.9
 # After a longer wait for its region's writes, the sender confirms that it still wants an attempt.
 CONFIRM_SECONDS: Final = 0.25
-# How long a result is kept after the last question about it. Senders give up much earlier.
-KEPT_SECONDS: Final = 120.0
+# How long a result is kept after the last question about it, so that a pop can be undone after a partition.
+KEPT_SECONDS: Final = 3600.0
 SNAPSHOT_SECONDS: Final = 1.0
 
 
