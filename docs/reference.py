@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from unittest import mock
@@ -22,6 +23,7 @@ from everwrite.server.common.settings.config import SETTINGS
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS
 from everwrite.server.control.region_health import health
 from everwrite.server.replication.protocol import protocol
+from everwrite.server.replication.protocol.wire.messages import Heartbeat
 from everwrite.server.services.inspection.lag_checks import CAUSES
 from everwrite.server.services.inspection.problems import PROBLEMS
 from everwrite.server.services.web.app import routes_of
@@ -57,6 +59,14 @@ CLASSES = {
     Order.SCRIPT: ("script", "It is ordered unless its script only reads."),
     Order.ENCLOSED: ("enclosed", "The commands that it encloses decide."),
 }
+# Redis documents what these commands do, so their rows have only the differences.
+DATA_GROUPS = {
+    "string", "hash", "set", "list", "sorted-set", "geo", "bitmap", "hyperloglog", "stream", "json", "bf", "blocking",
+    "generic", "transactions", "scripting", "pubsub",
+}  # fmt: skip
+# An option that so many commands share is described once.
+COMMON_OPTION_USES = 6
+SETTING_COLUMNS = ("Default", "Meaning", "Allowed")
 LOGIN_OPTIONS = click.command("login")(login_options(lambda: None)).params
 
 
@@ -71,6 +81,14 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "".join("| " + " | ".join(escape(cell).replace("|", "\\|") for cell in cells) + " |\n" for cells in lines)
 
 
+def merged_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table in which the rows that differ only in their first cell are one."""
+    names: dict[tuple[str, ...], list[str]] = {}
+    for name, *rest in rows:
+        names.setdefault(tuple(rest), []).append(name)
+    return table(columns, ([", ".join(group), *rest] for rest, group in names.items()))
+
+
 def outcome_name(outcome: Outcome) -> str:
     """The name of an outcome. The manual keeps the word "ordered" for the class."""
     return "one order" if outcome is Outcome.ORDERED else outcome.name.lower()
@@ -80,7 +98,7 @@ def class_cell(merge: Merge) -> str:
     """The class of a write, and the options that change it."""
     options = ", ".join(merge.other_class).replace(BELOW_ROOT, "a path below the root")
     other = Order.HOME if merge.order is Order.LOCAL else Order.LOCAL
-    return CLASSES[merge.order][0] + f"; {options}: {CLASSES[other][0]}" * bool(options)
+    return CLASSES[merge.order][0] + (f"; {options}: {CLASSES[other][0]}" if options else "")
 
 
 def merge_cell(merge: Merge, rules: list[str]) -> str:
@@ -89,16 +107,24 @@ def merge_cell(merge: Merge, rules: list[str]) -> str:
     return "; ".join([f"{outcome_name(merge.outcome)} ({rules.index(merge.text) + 1})", *options])
 
 
+def notes_cell(group: str, row: Row) -> str:
+    """What a reader who knows Redis has to learn about a command."""
+    if group == "everwrite":
+        return " ".join(filter(None, (f"{row.summary}.", row.differs, f"({' '.join(row.categories)})")))
+    if group in DATA_GROUPS and not row.unsupported and not row.name.startswith("memory|"):
+        return row.differs
+    return f"{row.summary}. {row.differs}".strip()
+
+
 def command_group(group: str, rows: list[Row]) -> str:
     """The table of one group of Redis commands, followed by its merge rules."""
     merges = [row.merge for row in rows if row.merge]
     rules = list(dict.fromkeys(rule.text for merge in merges for rule in (merge, *dict(merge.options).values())))
-    columns = ["Command", "Summary", "Categories", *["Class", "Across regions"] * bool(rules)]
+    columns = ["Commands", "Notes", "Class", "Across regions"] if rules else ["Commands", "Notes"]
     lines = [
         [
             f"`{row.name.upper().replace('|', ' ')}`",
-            f"{row.summary}. {row.differs}".strip(),
-            " ".join(category[1:] for category in row.categories),
+            notes_cell(group, row),
             class_cell(row.merge) if row.merge else "",
             merge_cell(row.merge, rules) if row.merge else "",
         ][: len(columns)]
@@ -106,7 +132,7 @@ def command_group(group: str, rows: list[Row]) -> str:
     ]
     listed = "".join(f"{number}. {rule}\n" for number, rule in enumerate(rules, 1))
     title = GROUP_TITLES.get(group, group.capitalize())
-    return "\n".join(filter(None, (f"## {title}\n", table(columns, lines), listed)))
+    return "\n".join(filter(None, (f"## {title}\n", merged_table(columns, lines), listed)))
 
 
 def redis_commands() -> str:
@@ -124,43 +150,59 @@ def redis_commands() -> str:
     return "\n".join([classes, outcomes, *(command_group(group, rows) for group, rows in groups.items())])
 
 
+def setting_rows() -> tuple[dict[str, list[str]], dict[str, list[str]]]:
+    """The rows of the node settings and of the cluster settings that an operator can change, by path."""
+    node = {
+        s.path: [
+            f"`{s.path}`",
+            s.default and f"`{s.default}`",
+            s.description,
+            s.allowed.removeprefix("a whole number from "),
+        ]
+        for s in SETTINGS
+    }
+    cluster = {
+        path: [f"`{path}`", kind.default, kind.meaning, kind.allowed]
+        for path, kind in zip(global_settings.paths(), global_settings.KINDS.values(), strict=True)
+        if kind.default != "read-only"
+    }
+    return node, cluster
+
+
 def main_settings() -> str:
     """The settings that most operators need."""
-    node = {setting.path: setting for setting in SETTINGS}
-    cluster = dict(zip(global_settings.paths(), global_settings.KINDS.values(), strict=True))
-    rows = [
-        *(
-            [f"`{s.path}`", "node", s.default and f"`{s.default}`", s.description]
-            for s in map(node.__getitem__, MAIN_NODE_SETTINGS)
-        ),
-        *([f"`{path}`", "cluster", cluster[path].default, cluster[path].meaning] for path in MAIN_CLUSTER_SETTINGS),
-    ]
-    return table(["Setting", "Of", "Default", "Meaning"], rows)
+    node, cluster = setting_rows()
+    return "\n".join(
+        [
+            table(["Node setting", *SETTING_COLUMNS], (node[path] for path in MAIN_NODE_SETTINGS)),
+            table(["Cluster setting", *SETTING_COLUMNS], (cluster[path] for path in MAIN_CLUSTER_SETTINGS)),
+        ]
+    )
 
 
 def node_settings() -> str:
-    """The fields of `NodeConfig`."""
-    return table(
-        ["Setting", "Default", "Meaning", "Allowed"],
-        ([f"`{s.path}`", f"`{s.default}`" if s.default else "", s.description, s.allowed] for s in SETTINGS),
-    )
+    """The other fields of `NodeConfig`."""
+    rows = (row for path, row in setting_rows()[0].items() if path not in MAIN_NODE_SETTINGS)
+    return table(["Setting", *SETTING_COLUMNS], rows)
 
 
 def cluster_settings() -> str:
-    """The paths of the cluster configuration."""
-    kinds = zip(global_settings.paths(), global_settings.KINDS.values(), strict=True)
-    return table(
-        ["Path", "Default", "Meaning", "Allowed"],
-        ([f"`{path}`", kind.default, kind.meaning, kind.allowed] for path, kind in kinds),
-    )
+    """The other paths of the cluster configuration."""
+    rows = (row for path, row in setting_rows()[1].items() if path not in MAIN_CLUSTER_SETTINGS)
+    return merged_table(["Setting", *SETTING_COLUMNS], rows)
 
 
 def metrics() -> str:
-    """Every metric family, by name."""
-    return table(
-        ["Name", "Type", "Labels", "Meaning"],
-        sorted([f"`{f.sample}`", f.kind, ", ".join(f"`{label}`" for label in f.labels), f.help] for f in FAMILIES),
-    )
+    """Every metric family with its labels, in a table for each type."""
+    tables = []
+    for kind in sorted({family.kind for family in FAMILIES}):
+        rows = [
+            [f"`{family.sample}{{{','.join(family.labels)}}}`".replace("{}", ""), family.help]
+            for family in FAMILIES
+            if family.kind == kind
+        ]
+        tables.append(f"## {kind.capitalize()}s\n\n{table(['Name and labels', 'Meaning'], sorted(rows))}")
+    return "\n".join(tables)
 
 
 def placeholders(text: str) -> str:
@@ -210,10 +252,15 @@ def alert_rules() -> str:
     return "\n".join(lines) + "\n"
 
 
-def options_table(options: Iterable[click.Parameter], context: click.Context) -> str:
-    """Options as `--help` describes them."""
+def help_records(options: Iterable[click.Parameter], context: click.Context) -> list[tuple[str, str]]:
+    """The flags and the text of each option, as `--help` prints them."""
     records = filter(None, (option.get_help_record(context) for option in options))
-    return table(["Option", "Meaning"], ([f"`{flags}`", " ".join(text.split())] for flags, text in records))
+    return [(flags, " ".join(text.split())) for flags, text in records]
+
+
+def options_table(records: Iterable[tuple[str, str]]) -> str:
+    """A table of options."""
+    return table(["Option", "Meaning"], ([f"`{flags}`", text] for flags, text in records))
 
 
 def help_paragraphs(command: click.Command) -> Iterator[str]:
@@ -225,30 +272,57 @@ def help_paragraphs(command: click.Command) -> Iterator[str]:
             yield escape(" ".join(paragraph.split())) + "\n"
 
 
-def command_sections(context: click.Context) -> Iterator[str]:
-    """The paragraphs about a command and its subcommands."""
+def subcommands(context: click.Context) -> Iterator[click.Context]:
+    """The visible commands below a group, depth first."""
+    if isinstance(group := context.command, click.Group):
+        for name in sorted(group.list_commands(context)):
+            command = group.get_command(context, name)
+            if command and not command.hidden:
+                child = click.Context(command, parent=context, info_name=name)
+                yield child
+                yield from subcommands(child)
+
+
+def own_options(context: click.Context) -> tuple[list[tuple[str, str]], list[str]]:
+    """A command's options, and links to the sets of options that it takes whole."""
+    options = [each for each in context.command.get_params(context) if isinstance(each, click.Option)]
+    flags = {option.opts[0] for option in options}
+    shared, links = {"--help"}, []
+    for whole_set, link in (
+        ({option.opts[0] for option in LOGIN_OPTIONS}, "[login](#login-options)"),
+        ({setting.flag for setting in SETTINGS}, "a flag for each [node setting](settings.md)"),
+    ):
+        if whole_set <= flags:
+            shared |= whole_set
+            links.append(link)
+    return help_records((option for option in options if shared.isdisjoint(option.opts)), context), links
+
+
+def command_section(context: click.Context, common: Iterable[tuple[str, str]]) -> Iterator[str]:
+    """The paragraphs about one command. It only names its `common` options."""
     command = context.command
-    if context.parent:
-        yield f"{'###' if context.parent.parent else '##'} {context.command_path}\n"
-        yield f"```text\n{' '.join([context.command_path, *command.collect_usage_pieces(context)])}\n```\n"
-        yield from help_paragraphs(command)
-        options = [each for each in command.get_params(context) if isinstance(each, click.Option)]
-        flags = {option.opts[0] for option in options}
-        shared = {"--help"}
-        for common, note in (
-            ({option.opts[0] for option in LOGIN_OPTIONS}, "Takes the [login options](#login-options).\n"),
-            ({setting.flag for setting in SETTINGS}, "Takes a flag for each [node setting](settings.md).\n"),
-        ):
-            if common <= flags:
-                shared |= common
-                yield note
-        if own := [option for option in options if shared.isdisjoint(option.opts)]:
-            yield options_table(own, context)
-    if isinstance(command, click.Group):
-        for name in sorted(command.list_commands(context)):
-            subcommand = command.get_command(context, name)
-            if subcommand and not subcommand.hidden:
-                yield from command_sections(click.Context(subcommand, parent=context, info_name=name))
+    yield f"{'###' if context.parent and context.parent.parent else '##'} {context.command_path}\n"
+    arguments = [piece for param in command.params for piece in param.get_usage_pieces(context)]
+    if arguments:
+        yield f"Arguments: `{' '.join(arguments)}`\n"
+    yield from help_paragraphs(command)
+    records, links = own_options(context)
+    if names := [*(f"`{flags.split()[0]}`" for flags, text in records if (flags, text) in common), *links]:
+        yield f"Options: {', '.join(names)}.\n"
+    if own := [record for record in records if record not in common]:
+        yield options_table(own)
+
+
+def command_line() -> str:
+    """The options that many commands share, and then every command."""
+    contexts = list(subcommands(click.Context(cli, info_name="everwrite")))
+    uses = Counter(record for context in contexts for record in own_options(context)[0])
+    common: dict[str, str] = {}
+    for (flags, text), count in uses.most_common():
+        if count >= COMMON_OPTION_USES:
+            common.setdefault(flags, text)  # only the commonest meaning of a flag
+    sections = (paragraph for context in contexts for paragraph in command_section(context, common.items()))
+    return "\n".join([options_table(sorted(common.items())), *sections])
 
 
 def region_states() -> str:
@@ -266,11 +340,18 @@ def region_states() -> str:
 def session_states() -> str:
     """The state machine of a replication connection."""
     events: dict[tuple[str, str, str], list[str]] = {}
+    notes = []
     for role, states in protocol.TRANSITIONS.items():
+        stays = [{event for event, target in steps.items() if target is state} for state, steps in states.items()]
+        anytime = set.intersection(*(each for each in stays if Heartbeat in each))
+        names = ", ".join(sorted(map(protocol.event_name, anytime)))
+        notes.append(f"- For a {role.value}, *any time* stands for: {names}.\n")
         for state, steps in states.items():
             for event, target in steps.items():
-                events.setdefault((role.value, state.value, target.value), []).append(protocol.event_name(event))
-    return table(["Role", "State", "Next state", "Events"], ([*step, ", ".join(on)] for step, on in events.items()))
+                name = "any time" if event in anytime and target is state else protocol.event_name(event)
+                events.setdefault((role.value, state.value, target.value), []).append(name)
+    rows = ([*step, ", ".join(dict.fromkeys(on))] for step, on in events.items())
+    return f"{table(['Role', 'State', 'Next state', 'Events'], rows)}\n{''.join(notes)}"
 
 
 def http_routes() -> str:
@@ -281,10 +362,13 @@ def http_routes() -> str:
 
     rows = []
     for method, path, summary, right, spec in endpoints(routes_of(mock.MagicMock())):
-        query = [each.name for each in spec.query if each.name not in ("consistency", "max_staleness")]
+        if summary.startswith("For backups:"):  # only `everwrite backup` calls these
+            continue
+        query = [f"?{each.name}" for each in spec.query if each.name not in ("consistency", "max_staleness")]
         body = {bytes: "bytes", object: "JSON"}.get(spec.body) or names(getattr(spec.body, "__struct_fields__", ()))
-        rows.append([f"`{method} {path}`", summary, names(query), body, names([right] if right else [])])
-    return table(["Route", "Purpose", "Query", "Body", "Right"], rows)
+        inputs = "; ".join(filter(None, (names(query), body)))
+        rows.append([f"`{method} {path}`", summary, inputs, names([right] if right else [])])
+    return table(["Route", "Purpose", "Input", "Right"], rows)
 
 
 BLOCKS: dict[str, Callable[[], str]] = {
@@ -296,8 +380,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "problems": problems,
     "lag-causes": lag_causes,
     "http-routes": http_routes,
-    "login-options": lambda: options_table(LOGIN_OPTIONS, click.Context(cli)),
-    "command-line": lambda: "\n".join(command_sections(click.Context(cli, info_name="everwrite"))),
+    "login-options": lambda: options_table(help_records(LOGIN_OPTIONS, click.Context(cli))),
+    "command-line": command_line,
     "region-states": region_states,
     "session-states": session_states,
 }

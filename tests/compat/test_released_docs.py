@@ -123,6 +123,7 @@ def test_commands_keep_their_options(pages):
         title = section.partition("\n")[0]
         if title.startswith("everwrite "):
             options = re.findall(r"(?:^\| `| / )(--[\w-]+)", section, re.MULTILINE)
+            options += re.findall(r"--[\w-]+", "".join(re.findall(r"^Options: .*", section, re.MULTILINE)))
             lines += [title, *(f"{title} {each}" for each in options)]
     assert len(lines) > 300
     assert failures(find_options, lines) == []

@@ -40,7 +40,7 @@ ROWS: tuple[Row, ...] = (
         syntax="key path value", keys=(key(1, "RW update"),), run=run.merge, merge=_PATHS.at(Order.HOME)),
     Row("json.get", -2, "readonly", "@json", "1.0.0", "Get the values at paths as JSON text",
         syntax="key [INDENT text] [NEWLINE text] [SPACE text] [path...]", keys=_READ, run=run.get,
-        shortcut=Native("json_shortcuts"), differs="There is no FORMAT option."),
+        shortcut=Native("json_shortcuts")),
     Row("json.mget", -3, "readonly", "@json", "1.0.0", "Get the values at a path from several documents",
         syntax="key... path", keys=(key_range(1, -2, 1, "RO access"),), run=run.get_many, split="in_order"),
     Row("json.del", -2, "write", "@json", "1.0.0", "Delete the values at a path", syntax="key [path]", keys=_DELETE,
