@@ -1,7 +1,7 @@
 """A peer connection's bytes as numbered records, for a carrier that may lose, repeat or forge them. Sans-I/O.
 
 Records only detect loss and duplicates. Their payload is the connection's TLS stream, which authenticates it.
-docs/internals/protocols/replication.md has the layout.
+docs/internals/protocols/kafka.md has the layout.
 """
 
 from __future__ import annotations

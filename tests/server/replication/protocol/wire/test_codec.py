@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import struct
 import tracemalloc
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -71,7 +71,6 @@ from everwrite.server.replication.protocol.wire.messages import (
     Watch,
     WatchRoutes,
 )
-from tests.support import ROOT
 
 UNSIGNED = st.integers(0, 2**64 - 1)
 VECTOR = st.dictionaries(UNSIGNED, UNSIGNED, max_size=8)
@@ -303,8 +302,6 @@ EXAMPLES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
-def test_the_page_shows_the_bytes(message: Message) -> None:
-    page = (ROOT / "docs" / "internals" / "protocols" / "replication.md").read_text(encoding="utf-8")
-    shown = re.search(rf"^{type(message).__name__} example: `([0-9a-f ]+)`$", page, re.MULTILINE)
-    assert shown is not None
-    assert shown[1] == codec.encode_frame(message).hex(" ")
+def test_a_message_keeps_its_bytes(message: Message) -> None:
+    lines = Path(__file__).with_name("frames.txt").read_text(encoding="utf-8").splitlines()
+    assert f"{type(message).__name__} {codec.encode_frame(message).hex(' ')}" in lines
