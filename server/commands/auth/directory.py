@@ -75,7 +75,7 @@ class Directory:
         assumed_default: The record that applies to `default` until the store has one.
         keeps_histories: Whether the cluster version allows the histories that merge concurrent edits.
         local_digests: Of the passwords that this node's settings give the user `default`.
-        watchers: Called with the previous `users` after each change.
+        watchers: Called after each change, with the earlier form of the users that have changed or gone.
     """
 
     def __init__(self, store: Store, policy: Policy) -> None:
@@ -89,8 +89,8 @@ class Directory:
         self._store = store
         self._items: list[tuple[bytes, bytes]] = []
         self._turn = 0  # the next of `_items` whose histories are reread
-        self.refresh()
         self._apply()
+        self.refresh()
 
     def set_local_passwords(self, passwords: Iterable[bytes]) -> None:
         """Require one of these passwords, or a stored one, of the user `default`."""
@@ -152,24 +152,28 @@ class Directory:
         return credential in user.passwords or (name == DEFAULT and credential in self.local_digests)
 
     def _reread(self, names: Iterable[bytes]) -> None:
-        records = {name: _record(self._store, name) for name in names}
-        if any(record != self.records.get(name, b"") for name, record in records.items()):
-            self.records = {name: record for name, record in (self.records | records).items() if record}
-            self._apply()
+        changed = {name: x for name in names if (x := _record(self._store, name)) != self.records.get(name, b"")}
+        for name, record in changed.items():
+            self.records[name] = record
+            if not record:
+                del self.records[name]
+        if changed:
+            self._apply(changed)
 
-    def _apply(self) -> None:
-        users = {DEFAULT: OPEN_DEFAULT}
-        for name, record in ({DEFAULT: self.assumed_default} | self.records).items():
-            try:
-                user = decode_user(record)
-            except ValueError as error:
-                logger.error("users: the record of %r is unreadable, so it is disabled: %s [event=users]", name, error)
-                user = User(b"")
-            if user is not None:
-                users[name] = user
-        if self.local_digests:
-            users[DEFAULT] = replace(users[DEFAULT], nopass=False)
-        before, self.users = self.users, users
-        self.policy.set_users(users, requires_login=not (users[DEFAULT].enabled and users[DEFAULT].nopass))
+    def _apply(self, names: Iterable[bytes] = (DEFAULT,)) -> None:
+        users = {name: self._user(name) for name in names}
+        before = {name: self.users.pop(name) for name in users if name in self.users}
+        self.users.update((name, user) for name, user in users.items() if user is not None)
+        self.policy.set_users(users, requires_login=not (self.users[DEFAULT].enabled and self.users[DEFAULT].nopass))
         for watcher in self.watchers:
             watcher(before)
+
+    def _user(self, name: bytes) -> User | None:
+        try:
+            user = decode_user(self.records.get(name, self.assumed_default if name == DEFAULT else b""))
+        except ValueError as error:
+            logger.error("users: the record of %r is unreadable, so it is disabled: %s [event=users]", name, error)
+            user = User(b"")
+        if name != DEFAULT:
+            return user
+        return replace(user or OPEN_DEFAULT, nopass=False) if self.local_digests else user or OPEN_DEFAULT

@@ -100,7 +100,7 @@ class Logins:
         """
         if (credential := self.recall(name, password)) is not None:
             return credential
-        self._directory.refresh()
+        self._directory.refresh_user(name)
         try:
             guesser = await self._await_hash(name, digest_of(password), host_of(client))
         except TooManyLogins:

@@ -18,6 +18,7 @@ from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.decimals cimport parse_integer
 
 import logging
+from bisect import bisect_left
 from everwrite.server.commands.resp.resp import Error, encode
 
 cdef enum PatternKind:
@@ -60,6 +61,19 @@ _INDEXES = {}
 cdef Denial PERMITTED = _denial(ALLOWED, NULL)
 
 
+cdef list _compile_user(Policy policy, Account* account, bytes name, user):
+    """Returns the objects that `account` points to."""
+    cdef list memory = [name]
+    cdef size_t i
+    account.name = bytes_slice(name)
+    account.unrestricted, account.all_databases = user.unrestricted, user.all_databases
+    account.selector_count = len(user.selectors)
+    account.selectors = <Selector*>policy._allocate(memory, account.selector_count * sizeof(Selector))
+    for i, selector in enumerate(user.selectors):
+        policy._compile(memory, account.selectors + i, selector)
+    return memory
+
+
 @cython.final
 cdef class Policy:
     """The compiled rules of all users. At first everyone may do everything.
@@ -83,29 +97,25 @@ cdef class Policy:
             if "all_databases" in row.flags or "shows_all" in row.flags:
                 self.database_use[index] = USES_ALL
         self.set_databases(range(DATABASES))
+        self.memory = [bytearray(), [], []]  # in the same order: the accounts, their sort keys, and what they point to
 
     def set_databases(self, ids):
         """Set `KeyMap.ids`. A number that stands for a taken-over database needs only the right to that one."""
         self.shown = [1 << database_number(each) for each in ids]
 
     def set_users(self, dict users not None, *, bint requires_login):
-        """Replace all users: `rules.User` by name. `requires_login`: new connections are anonymous."""
-        cdef list memory = [sorted(users, key=lambda name: (len(name), name))]
-        cdef Account* accounts = <Account*>self._allocate(memory, len(users) * sizeof(Account))
-        cdef Account* account
-        cdef size_t i, j
-        for i, name in enumerate(memory[0]):
-            user, account = users[name], accounts + i
-            account.name = bytes_slice(name)
-            account.unrestricted = user.unrestricted
-            account.all_databases = user.all_databases
-            account.selector_count = len(user.selectors)
-            account.selectors = <Selector*>self._allocate(memory, account.selector_count * sizeof(Selector))
-            for j, selector in enumerate(user.selectors):
-                self._compile(memory, account.selectors + j, selector)
-        self.accounts, self.account_count, self.memory = accounts, len(users), memory
+        """Set `rules.User`s by name; None removes one. `requires_login`: new connections are anonymous."""
+        cdef Account account
+        for name, user in users.items():
+            table, names, owned = self.memory
+            start = bisect_left(names, (len(name), name))
+            end = start + self.knows(name)
+            blocks = [] if user is None else [_compile_user(self, &account, name, user)]
+            names[start:end], owned[start:end] = [(len(name), name)] * len(blocks), blocks
+            table[start * sizeof(Account):end * sizeof(Account)] = (<char*>&account)[:sizeof(Account)] * len(blocks)
+            self.accounts, self.account_count = <Account*>PyByteArray_AS_STRING(table), len(names)
         self.requires_login = requires_login
-        self.restricts_default = DEFAULT not in users or not users[DEFAULT].unrestricted
+        self.restricts_default = not (self.knows(DEFAULT) and self._find(bytes_slice(DEFAULT)).unrestricted)
 
     def watch(self, on_event):
         """Call `on_event(user, client id, context, reason, subject)` for each denial and each "admin" command."""

@@ -53,7 +53,7 @@ class Access:
         self.spared: set[int] = set()
         self._certs = host.config.certs
         self._reviewed_at = -math.inf
-        self._stored = trio.Event()
+        self._stored, self._stored_names = trio.Event(), set[bytes]()
         self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[object]]]](math.inf)
         self._signature = signature_of([self._file] if self._file else [])
         self._load_passwords()
@@ -87,6 +87,7 @@ class Access:
 
     def put_user(self, name: bytes, expected: bytes, record: bytes, *rules: bytes) -> bytes | None:
         """`Directory.put` at the leader, whose policy checks scripts and transactions and so must not lag."""
+        self._stored_names.add(name)
         self._stored.set()
         return self.directory.put(name, expected, record, rules)
 
@@ -161,7 +162,8 @@ class Access:
             await self._stored.wait()
             self._stored = trio.Event()
             with suppress(EverwriteError):  # `review` reports a failed store
-                self.directory.refresh()
+                while self._stored_names:
+                    self.directory.refresh_user(self._stored_names.pop())
 
     async def _reply(self, client: Client, work: Callable[[], Awaitable[object]]) -> None:
         try:
@@ -185,8 +187,8 @@ class Access:
 
     def _end_revoked(self, before: Mapping[bytes, User]) -> None:
         directory = self.directory
-        narrowed = {name for name, user in directory.users.items() if name in before and not user.covers(before[name])}
-        for client in self._frontend.clients():
+        narrowed = {name for name, user in before.items() if not directory.users.get(name, user).covers(user)}
+        for client in self._frontend.clients() if before else ():
             name = client.user or DEFAULT
             if client.anonymous or client.id in self.spared:
                 continue

@@ -57,8 +57,12 @@ class AclCommands:
         self._directory.refresh()
         return self._directory.users
 
+    def _user(self, name: bytes) -> User | None:
+        self._directory.refresh_user(name)
+        return self._directory.users.get(name)
+
     def _get(self, client: Client, args: list[bytes]) -> object:
-        user = self._users().get(args[2])
+        user = self._user(args[2])
         if user is None:
             return None
         root, *others = user.selectors
@@ -68,7 +72,7 @@ class AclCommands:
 
     def _dry_run(self, client: Client, args: list[bytes]) -> object:
         name, words = args[2], args[3:]
-        if name not in self._users():
+        if self._user(name) is None:
             return Error(f"ERR User '{shown(name)}' not found")
         row = row_of(words)
         if row is None:
@@ -96,7 +100,7 @@ class AclCommands:
         name, rules = args[2], args[3:]
         if not NAME.fullmatch(name):
             return Error("ERR Usernames can't contain spaces or null characters, and have 1 to 256 bytes")
-        if name not in self._users() and len(self._users()) >= USERS_MAX:
+        if self._user(name) is None and len(self._directory.users) >= USERS_MAX:
             return Error(f"ERR a cluster has at most {USERS_MAX} users")
 
         async def edit(user: User | None, applied: list[bytes]) -> User:

@@ -20,7 +20,7 @@ class Node:
         self.users, self.hashes, self.refusals = {}, 0, 0
         for name in (b"shop", b"blog"):
             self.set_password(name, b"new")
-        self.logins = Logins(SimpleNamespace(users=self.users, local_digests=(), refresh=bool), Audit())
+        self.logins = Logins(SimpleNamespace(users=self.users, local_digests=(), refresh_user=bool), Audit())
 
     def set_password(self, name, password, salt=b"s" * 16):
         self.users[name] = User(salt, enabled=True, passwords=(salt + digest_of(password),))

@@ -1,0 +1,40 @@
+"""A change of one user leaves the others as they are, and does no work for them."""
+
+import random
+
+from everwrite.server.commands.auth import directory
+from everwrite.server.commands.auth.directory import Directory, encode_user
+from everwrite.server.commands.auth.policy import Policy
+from tests.server.commands.auth.test_databases import user_with
+from tests.support.stores import open_store
+
+
+def test_the_policy_follows_any_sequence_of_changes():
+    policy, chance, keys = Policy(), random.Random(1), {}
+    names = [b"%d" % number for number in range(0, 300, 11)]
+    for step in range(200):
+        changed = {name: chance.choice([None, b"k%d" % step]) for name in chance.sample(names, 3)}
+        policy.set_users(
+            {n: key and user_with(f"+get ~{key.decode()}") for n, key in changed.items()}, requires_login=True
+        )
+        keys |= changed
+        for name, key in keys.items():
+            assert policy.knows(name) == bool(key)
+            assert (policy.check(name, [b"GET", key or b""]) is None) == bool(key)
+            assert policy.check(name, [b"GET", b"other"]) is not None
+
+
+def test_a_change_decodes_only_its_user(monkeypatch):
+    record, decoded, told = encode_user(user_with("on nopass")), [], []
+    with open_store(1) as store:
+        users = Directory(store, Policy())
+        for number in range(20):
+            users.put(b"%d" % number, b"", record)
+        users.refresh()
+        users.watchers.append(told.append)
+        users.put(b"7", record, b"")
+        monkeypatch.setattr(directory, "decode_user", decoded.append)
+        users.refresh()
+    assert decoded == [b""]
+    assert [[*before] for before in told] == [[b"7"]]
+    assert len(users.users) == 20
