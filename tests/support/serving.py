@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import select
 import socket
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
@@ -172,7 +171,6 @@ class Serving:
         self.token: trio.lowlevel.TrioToken | None = None
         self.deferred: Intake | None = None
         self.waits: list[tuple[int, int, float, Callable[[int], object]]] = []
-        self._started = time.monotonic()
         listener = socket.socket()
         listener.bind(("127.0.0.1", 0))
         listener.listen(128)
@@ -199,7 +197,7 @@ class Serving:
         return [ClientEndpoint("local", "local-0", address, "healthy", None), *self.others]
 
     def status(self) -> Mapping[str, Any]:
-        return {"uptime_seconds": time.monotonic() - self._started, "peers": []}
+        return {"peers": []}
 
     def wait_for_regions(
         self,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from everwrite.errors import EverwriteError
@@ -20,7 +20,7 @@ from everwrite.server.services.admin.connection_commands import ConnectionComman
 from everwrite.server.services.admin.diagnostics import Diagnostics
 from everwrite.server.services.admin.host import DEFERRED, UNRESOLVED
 from everwrite.server.services.admin.idle_clients import IdleClients
-from everwrite.server.services.admin.info import Totals, info_text
+from everwrite.server.services.admin.info import Info, Totals
 from everwrite.server.services.admin.keyspace_info import KeyspaceInfo
 from everwrite.server.services.admin.memory_commands import memory_commands
 from everwrite.server.services.admin.parameters import Parameters
@@ -34,6 +34,8 @@ __all__ = ["Control"]
 
 # In front of a read that has met a key with several values.
 _UNRESOLVED_MARK = b"\0"
+# Commands that change no sampled field of INFO.
+_HANDSHAKE = "info", "hello", "auth", "client|", "command"
 
 _Fields = Callable[[], Mapping[str, object]]
 
@@ -64,7 +66,8 @@ class Control:
         self.resets: list[Callable[[Client], object]] = []
         self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
         self.hello_fields: list[Callable[[Client], Mapping[str, object]]] = []
-        self.info_fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
+        self._info = Info(host)
+        self.info_fields = self._info.fields
         self.port_fields: list[Callable[[Client | None], Mapping[str, dict[str, object]]]] = []
         self._diagnostics: Diagnostics | None = None
         self._totals = Totals(host)
@@ -135,6 +138,8 @@ class Control:
             run = command_info.help_of
         elif run is None:
             run = _unknown_subcommand
+        if not row.name.startswith(_HANDSHAKE):
+            self._info.drop_samples()
         began_ns = time.monotonic_ns()
         try:
             answer = run(client, args)
@@ -158,18 +163,15 @@ class Control:
             return write((await self._keyspace.wait_for_fields()).copy)
 
         try:
-            return write(self._keyspace.resident_fields)
+            return write(partial(self._keyspace.resident_fields, sampled=len(args) == 1))
         except BlockingIOError:
             return self.host.access.later(client, write_later)
 
     def _info_writer(self, client: Client | None, args: list[bytes]) -> Callable[[_Fields], Verbatim]:
         """Return a function from the source of the keyspace section to INFO's reply. It may outlive the client."""
         wanted = [shown(arg) for arg in args[1:]]
-        own: dict[str, list[_Fields]] = {}
-        for name, fields in (section for each in self.port_fields for section in each(client).items()):
-            own.setdefault(name, [*self.info_fields[name]]).append(fields.copy)
-        more = self.info_fields | own
-        return lambda keyspace: Verbatim(info_text(self.host, wanted, more | {"keyspace": [keyspace]}))
+        own: dict[str, _Fields] = {name: x.copy for each in self.port_fields for name, x in each(client).items()}
+        return lambda keyspace: Verbatim(self._info.text(wanted, own | {"keyspace": keyspace}))
 
     def _is_monitor(self, client: Client) -> bool:
         return self._diagnostics is not None and bool(self._diagnostics.client_fields(client))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import resource
 import secrets
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,10 +25,11 @@ if TYPE_CHECKING:
     from everwrite.server.control.rings.ring_host import LocalRing
     from everwrite.server.services.admin.host import Host
 
-__all__ = ["BUILT_IN_MODULES", "SECTIONS", "RegionInfo", "Totals", "human_bytes", "info_text"]
+__all__ = ["BUILT_IN_MODULES", "SECTIONS", "Info", "RegionInfo", "Totals", "human_bytes"]
 
-RUN_ID = secrets.token_hex(20)
+RUN_ID, STARTED_AT = secrets.token_hex(20), time.monotonic()
 RATE_SECONDS_MIN = 0.1
+SAMPLE_SECONDS = 1.0
 # The fields of INFO stats, with the counters of the frontend that they show.
 TOTALS = {
     "total_connections_received": "connections_received",
@@ -72,7 +75,7 @@ def human_bytes(count: int) -> str:
 
 
 def _server(host: Host) -> Lines:
-    uptime = int(host.status()["uptime_seconds"])
+    uptime = int(time.monotonic() - STARTED_AT)
     return {
         "redis_version": REDIS_VERSION,
         "everwrite_version": software_version(),
@@ -285,26 +288,43 @@ _MODULE_LINES = [
     for each in BUILT_IN_MODULES
 ]
 _NOT_BY_DEFAULT = {"commandstats", "latencystats", "everwrite", "nodes"}
+# Many clients send a plain INFO on each new connection, and these sections are the expensive ones.
+_SAMPLED = {"memory", "replication", "modules"}
 
 
-def info_text(host: Host, wanted: list[str], more: Mapping[str, Sequence[Callable[[], Mapping[str, object]]]]) -> str:
-    """The sections named in `wanted` (any case; none: the usual ones; "all" and "everything": all), in INFO's form.
+class Info:
+    """Writes INFO's reply. `fields` has, by section, functions that give further fields."""
 
-    Unknown sections are left out, as in Redis. `more` has functions that give further fields, by section.
-    """
-    names = {name.lower() for name in wanted} or {"default"}
-    if names & {"all", "everything"}:
-        names |= SECTIONS.keys()
-    if "default" in names:
-        names |= SECTIONS.keys() - _NOT_BY_DEFAULT
-    parts = []
-    for name, section in SECTIONS.items():
-        if name in names:
-            title = "CPU" if name == "cpu" else name.capitalize()
-            fields = dict(section(host))
-            for extend in more.get(name, ()):
-                fields |= extend()
-            pairs = [*(_MODULE_LINES if name == "modules" else ()), *fields.items()]
-            lines = "".join(f"{key}:{value}\r\n" for key, value in pairs)
-            parts.append(f"# {title}\r\n{lines}")
-    return "\r\n".join(parts)
+    def __init__(self, host: Host) -> None:
+        self.fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
+        self._host = host
+        self._samples: dict[str, str] = {}
+        self._sampled_at = -math.inf
+
+    def text(self, wanted: Sequence[str], own: Mapping[str, Callable[[], Mapping[str, object]]]) -> str:
+        """The sections in `wanted` (any case; none: the usual ones; "all" and "everything": all), with `own` fields.
+
+        Unknown sections are left out, as in Redis. Without `wanted`, some sections are up to `SAMPLE_SECONDS` old.
+        """
+        names = {name.lower() for name in wanted} or {"default"}
+        if names & {"all", "everything"}:
+            names |= SECTIONS.keys()
+        if "default" in names:
+            names |= SECTIONS.keys() - _NOT_BY_DEFAULT
+        if not wanted and time.monotonic() >= self._sampled_at + SAMPLE_SECONDS:
+            self._samples = {name: self._section(name, dict) for name in _SAMPLED}
+            self._sampled_at = time.monotonic()
+        samples = {} if wanted else self._samples
+        return "\r\n".join([samples.get(x) or self._section(x, own.get(x, dict)) for x in SECTIONS if x in names])
+
+    def drop_samples(self) -> None:
+        """Make the next reply current."""
+        self._sampled_at = -math.inf
+
+    def _section(self, name: str, own: Callable[[], Mapping[str, object]]) -> str:
+        fields = dict(SECTIONS[name](self._host))
+        for extend in (*self.fields[name], own):
+            fields |= extend()
+        pairs = [*_MODULE_LINES, *fields.items()] if name == "modules" else fields.items()
+        lines = "".join([f"{key}:{value}\r\n" for key, value in pairs])
+        return f"# {'CPU' if name == 'cpu' else name.capitalize()}\r\n{lines}"

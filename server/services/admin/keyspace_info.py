@@ -25,6 +25,8 @@ __all__ = ["KeyspaceInfo"]
 KEYS_PER_CALL: Final = 10_000
 # A store that needs several calls is scanned at most this often.
 PAUSE_SECONDS: Final = 1.0
+# So is one with more keys, for an INFO that names no section.
+UNSAMPLED_KEYS: Final = 256
 DISK_POLL_SECONDS: Final = 0.002
 # A failed read looks like a slow one, so the last scan waits for its reads.
 DISK_POLLS_MAX: Final = 500
@@ -49,10 +51,10 @@ class _Census:
         self._partial: list[Counts] = []
         self._whole: list[Counts] = []
         self._sizes: list[int] = []  # `_live_counts` at the end of the whole scan
-        self._next_scan = 0.0
+        self._next_scan = self._next_sample = 0.0
 
-    def advance(self) -> None:
-        if time.monotonic() < self._next_scan:
+    def advance(self, *, sampled: bool) -> None:
+        if time.monotonic() < (max(self._next_scan, self._next_sample) if sampled else self._next_scan):
             return
         # INFO must still answer when the store has failed.
         with suppress(EverwriteError):
@@ -61,6 +63,8 @@ class _Census:
                 counts = [(a + x, b + y, c + z) for (a, b, c), (x, y, z) in zip(self._partial, counts, strict=True)]
             if resume is not None or self._resume:
                 self._next_scan = time.monotonic() + PAUSE_SECONDS
+            elif sum(keys for keys, _, _ in counts) > UNSAMPLED_KEYS:
+                self._next_sample = time.monotonic() + PAUSE_SECONDS
             self._partial, self._resume = counts, resume or b""
             if resume is None:
                 self._whole, self._sizes = counts, _live_counts(self._store)
@@ -99,9 +103,9 @@ class KeyspaceInfo:
         self._store, self._key_map = store, key_map
         self._censuses: dict[bytes, _Census] = {}
 
-    def resident_fields(self) -> dict[str, str]:
+    def resident_fields(self, *, sampled: bool = False) -> dict[str, str]:
         """As `fields`, but raises BlockingIOError instead of waiting for the disk."""
-        return without_waiting(self._store, self.fields)
+        return without_waiting(self._store, lambda: self.fields(sampled=sampled))
 
     async def wait_for_fields(self) -> dict[str, str]:
         """As `fields`, but other tasks run while the disk reads."""
@@ -111,18 +115,18 @@ class KeyspaceInfo:
                 return self.resident_fields()
         return self.fields()
 
-    def fields(self) -> dict[str, str]:
+    def fields(self, *, sampled: bool = False) -> dict[str, str]:
         """A line for each database that has keys on this node."""
         key_map, sizes, lines = self._key_map(), _live_counts(self._store), {}
-        terms = [_terms(key_map, each) if sizes[database_number(each)] else {} for each in key_map.ids]
-        self._censuses = {
-            prefix: self._censuses.get(prefix) or _Census(self._store, prefix) for each in terms for prefix in each
-        }
+        numbers = [*map(database_number, key_map.ids)]
+        terms = {at: _terms(key_map, each) for at, each in enumerate(key_map.ids) if sizes[numbers[at]]}
+        prefixes = [prefix for each in terms.values() for prefix in each]
+        self._censuses = {prefix: self._censuses.get(prefix) or _Census(self._store, prefix) for prefix in prefixes}
         for census in self._censuses.values():
-            census.advance()
-        for selected, number in enumerate(map(database_number, key_map.ids)):
-            size, expiring, ttl_ms = 0, 0.0, 0.0
-            for prefix, sign in terms[selected].items():
+            census.advance(sampled=sampled)
+        for selected, own in terms.items():
+            number, size, expiring, ttl_ms = numbers[selected], 0, 0.0, 0.0
+            for prefix, sign in own.items():
                 census = self._censuses[prefix]
                 keys = sign * (census.share(number, sizes[number]) if prefix else sizes[number])
                 seen, seen_expiring, seen_ttl_ms = census.sample(number)

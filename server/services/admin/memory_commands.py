@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from everwrite.server.commands.resp.arguments import OK
 from everwrite.server.commands.resp.resp import Verbatim
-from everwrite.server.services.admin.info import info_text
+from everwrite.server.services.admin.info import Info
 
 if TYPE_CHECKING:
     from everwrite.server.services.admin.host import Handlers, Host
@@ -25,7 +25,7 @@ def memory_commands(host: Host) -> Handlers:
 
 
 def _statistics(host: Host) -> dict[str, object]:
-    info = dict(line.split(":", 1) for line in info_text(host, ["memory"], {}).splitlines() if ":" in line)
+    info = dict(line.split(":", 1) for line in Info(host).text(["memory"], {}).splitlines() if ":" in line)
     used, peak = int(info["used_memory"]), int(info["used_memory_peak"])
     return {
         "peak.allocated": peak,

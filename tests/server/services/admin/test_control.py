@@ -140,6 +140,23 @@ def test_info_has_what_tools_look_for(host: Serving, peer: Peer) -> None:
     assert text_of(peer.ask("INFO", "nosuch")) == ""
 
 
+def test_a_plain_info_samples_memory_and_counts_keys_exactly(host, peer, monkeypatch):
+    monkeypatch.setattr("everwrite.server.services.admin.info.SAMPLE_SECONDS", 3600)
+    samples = iter(range(10))
+    host.control.info_fields["memory"].append(lambda: {"sample": next(samples)})
+
+    def shown(*sections):
+        fields = info_of(text_of(peer.ask("INFO", *sections)))
+        return fields["sample"], fields.get("db0", "")[:16]
+
+    assert shown() == ("0", "")
+    peer.ask("SET", "a", 1, "EX", 100)
+    assert shown() == ("0", "keys=1,expires=1")
+    assert shown("memory") == ("1", "")
+    peer.ask("CONFIG", "RESETSTAT")
+    assert shown()[0] == "2"
+
+
 @pytest.mark.parametrize(
     ("leaders", "expected"),
     [
