@@ -184,7 +184,7 @@ class HealthAgent:
     with other regions.
 
     Attributes:
-        failure_followers: Each is told the name of a region that has just become unhealthy.
+        failure_followers: Each is told the name of a region that has just become unhealthy, and again while it is down.
     """
 
     def __init__(
@@ -313,6 +313,10 @@ class HealthAgent:
         changes = self.health.look(now, known, {name: failure.why for name, failure in failed.items()})
         for change in changes:
             self._changed(now, change)
+        # A region can return and fail again while it still counts as unhealthy.
+        for region, state in self.health.states().items():
+            if state is State.UNHEALTHY and self.health.verdicts(now).get(region) is Finding.DOWN:
+                self._tell_followers(region)
         current = not changes and report.recovering == self.health.recovering()
         self._made, self._answers = (now, report if current else None), {}
         state = self.health.states().get(self._region, State.HEALTHY)
@@ -527,8 +531,11 @@ class HealthAgent:
         if failure is not None and event["at_ms"] - failure.at_ms > NEWS_SECONDS * 1000:
             return  # declared long ago: it is news for this node alone, which has just started
         if change.after is State.UNHEALTHY:
-            for follower in self.failure_followers:
-                follower(change.region)
+            self._tell_followers(change.region)
+
+    def _tell_followers(self, region: str) -> None:
+        for follower in self.failure_followers:
+            follower(region)
 
     def note(self, region: str, signal: str, reasons: Sequence[str], **more: Any) -> None:
         """Keep an event of a region that changes nothing about how it counts."""

@@ -404,7 +404,7 @@ def test_a_node_without_data_hears_of_other_regions_from_its_neighbours(tmp_path
         assert far.addresses(trio.current_time(), "eu") == {"eu-0": "db2:7379"}
         assert far.addresses(trio.current_time(), "us") == {"us-0": "db1:7379"}
 
-    trio.run(run)
+    trio.run(run, clock=MockClock())
 
 
 @pytest.mark.parametrize(
