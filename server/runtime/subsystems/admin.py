@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from everwrite.crdt.database_keys import is_regional_id
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
+from everwrite.server.common.settings.global_settings import regional_prefixes
 from everwrite.server.requests.connections.client import Client
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.failover import Failover
@@ -25,7 +26,7 @@ def assemble_admin(core: Core, redis: RedisServer, routing: Routing, regions: Re
 
     def regional(client: Client, _args: list[bytes]) -> list[bytes]:
         settings = regions.configuration.document.settings
-        return [b""] if client.database in regional_in(settings) else [*regional_prefixes(settings)]
+        return [b""] if is_regional_id(client.database) else [*regional_prefixes(settings)]
 
     redis.control.add({**AclCommands(redis.access, run_at_leader).handlers(), "ew.regional": regional})
     regions.erasures.agent.watchers.append(lambda _matches: redis.access.audit.forget_keys())
