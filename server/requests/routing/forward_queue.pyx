@@ -322,6 +322,9 @@ cdef class ForwardQueue:
             self.counters.retried += 1
             if target == TARGET_HERE:
                 target = 0
+            if slot.homed:
+                # The wait for its home must not use up the time for its commit.
+                slot.deadline_ns = max(slot.deadline_ns, min(slot.latest_ns, monotonic_ns() + self.levels.timeout_ns))
         if not self.enter(slot, text, slot.size, target):
             answer(self.connections, slot, NO_MEMORY)
 
@@ -427,8 +430,8 @@ cdef class ForwardQueue:
         if not slot.homed or slot.in_doubt:
             return False
         if batch.state == BATCH_SENT:
-            # A leader of this region has it, and its reply may yet be recovered.
-            slot.deadline_ns = slot.latest_ns if batch.tenure else slot.deadline_ns
+            # A leader of this region has it, and may yet answer.
+            slot.deadline_ns = slot.latest_ns
             return now < slot.deadline_ns
         error, may_pass = self.home_obstacle(self.keys_of(batch, slot))
         if may_pass and now < slot.latest_ns:
