@@ -64,8 +64,9 @@ DATA_GROUPS = {
     "string", "hash", "set", "list", "sorted-set", "geo", "bitmap", "hyperloglog", "stream", "json", "bf", "blocking",
     "generic", "transactions", "scripting", "pubsub",
 }  # fmt: skip
-# An option that so many commands share is described once.
+# An option that so many commands share is described at the top of the page.
 COMMON_OPTION_USES = 6
+COMMON = "the common options"
 SETTING_COLUMNS = ("Default", "Meaning", "Allowed")
 LOGIN_OPTIONS = click.command("login")(login_options(lambda: None)).params
 
@@ -116,11 +117,10 @@ def notes_cell(group: str, row: Row) -> str:
     return f"{row.summary}. {row.differs}".strip()
 
 
-def command_group(group: str, rows: list[Row]) -> str:
-    """The table of one group of Redis commands, followed by its merge rules."""
-    merges = [row.merge for row in rows if row.merge]
-    rules = list(dict.fromkeys(rule.text for merge in merges for rule in (merge, *dict(merge.options).values())))
-    columns = ["Commands", "Notes", "Class", "Across regions"] if rules else ["Commands", "Notes"]
+def command_group(group: str, rows: list[Row], rules: list[str]) -> str:
+    """The table of one group of Redis commands."""
+    has_writes = any(row.merge for row in rows)
+    columns = ["Commands", "Notes", "Class", "Across regions"] if has_writes else ["Commands", "Notes"]
     lines = [
         [
             f"`{row.name.upper().replace('|', ' ')}`",
@@ -130,9 +130,8 @@ def command_group(group: str, rows: list[Row]) -> str:
         ][: len(columns)]
         for row in sorted(rows, key=lambda row: row.name)
     ]
-    listed = "".join(f"{number}. {rule}\n" for number, rule in enumerate(rules, 1))
     title = GROUP_TITLES.get(group, group.capitalize())
-    return "\n".join(filter(None, (f"## {title}\n", merged_table(columns, lines), listed)))
+    return f"## {title}\n\n{merged_table(columns, lines)}"
 
 
 def redis_commands() -> str:
@@ -147,7 +146,11 @@ def redis_commands() -> str:
         ([outcome_name(outcome), outcome.value] for outcome in Outcome),
     )
     classes = table(["Class", "Where the write runs"], CLASSES.values())
-    return "\n".join([classes, outcomes, *(command_group(group, rows) for group, rows in groups.items())])
+    merges = [row.merge for rows in groups.values() for row in rows if row.merge]
+    rules = list(dict.fromkeys(rule.text for merge in merges for rule in (merge, *dict(merge.options).values())))
+    listed = "".join(f"{number}. {rule}\n" for number, rule in enumerate(rules, 1))
+    tables = (command_group(group, rows, rules) for group, rows in groups.items())
+    return "\n".join([classes, outcomes, *tables, f"## Merge rules\n\n{listed}"])
 
 
 def setting_rows() -> tuple[dict[str, list[str]], dict[str, list[str]]]:
@@ -258,9 +261,9 @@ def help_records(options: Iterable[click.Parameter], context: click.Context) -> 
     return [(flags, " ".join(text.split())) for flags, text in records]
 
 
-def options_table(records: Iterable[tuple[str, str]]) -> str:
-    """A table of options."""
-    return table(["Option", "Meaning"], ([f"`{flags}`", text] for flags, text in records))
+def options_list(records: Iterable[tuple[str, str]]) -> str:
+    """A list of options."""
+    return "".join(f"- `{flags.replace('INTEGER RANGE', 'N')}`: {escape(text)}\n" for flags, text in records)
 
 
 def help_paragraphs(command: click.Command) -> Iterator[str]:
@@ -298,19 +301,29 @@ def own_options(context: click.Context) -> tuple[list[tuple[str, str]], list[str
     return help_records((option for option in options if shared.isdisjoint(option.opts)), context), links
 
 
-def command_section(context: click.Context, common: Iterable[tuple[str, str]]) -> Iterator[str]:
-    """The paragraphs about one command. It only names its `common` options."""
-    command = context.command
-    yield f"{'###' if context.parent and context.parent.parent else '##'} {context.command_path}\n"
+def command_section(context: click.Context, described: dict[tuple[str, str], str]) -> Iterator[str]:
+    """The paragraphs about one command. `described` links to the section of each option that has one, and grows."""
+    command, path = context.command, context.command_path
+    yield f"{'###' if context.parent and context.parent.parent else '##'} {path}\n"
     arguments = [piece for param in command.params for piece in param.get_usage_pieces(context)]
     if arguments:
         yield f"Arguments: `{' '.join(arguments)}`\n"
     yield from help_paragraphs(command)
-    records, links = own_options(context)
-    if names := [*(f"`{flags.split()[0]}`" for flags, text in records if (flags, text) in common), *links]:
-        yield f"Options: {', '.join(names)}.\n"
-    if own := [record for record in records if record not in common]:
-        yield options_table(own)
+    records, whole_sets = own_options(context)
+    by_section: dict[str, list[str]] = {COMMON: []}
+    own = []
+    for record in records:
+        if record in described:
+            by_section.setdefault(described[record], []).append(f"`{record[0].split()[0]}`")
+        else:
+            own.append(record)
+            described[record] = f"[{path.partition(' ')[2]}](#{path.replace(' ', '-')})"
+    phrases = [", ".join([*by_section.pop(COMMON), *whole_sets])]
+    phrases += [f"{', '.join(flags)} as in {section}" for section, flags in by_section.items()]
+    if any(phrases):
+        yield f"Options: {'; '.join(filter(None, phrases))}.\n"
+    if own:
+        yield options_list(own)
 
 
 def command_line() -> str:
@@ -321,8 +334,9 @@ def command_line() -> str:
     for (flags, text), count in uses.most_common():
         if count >= COMMON_OPTION_USES:
             common.setdefault(flags, text)  # only the commonest meaning of a flag
-    sections = (paragraph for context in contexts for paragraph in command_section(context, common.items()))
-    return "\n".join([options_table(sorted(common.items())), *sections])
+    described = dict.fromkeys(common.items(), COMMON)
+    sections = (paragraph for context in contexts for paragraph in command_section(context, described))
+    return "\n".join([options_list(sorted(common.items())), *sections])
 
 
 def region_states() -> str:
@@ -380,7 +394,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "problems": problems,
     "lag-causes": lag_causes,
     "http-routes": http_routes,
-    "login-options": lambda: options_table(help_records(LOGIN_OPTIONS, click.Context(cli))),
+    "login-options": lambda: options_list(help_records(LOGIN_OPTIONS, click.Context(cli))),
     "command-line": command_line,
     "region-states": region_states,
     "session-states": session_states,

@@ -122,7 +122,7 @@ def test_commands_keep_their_options(pages):
     for section in re.split(r"^#+ ", pages["docs/reference/cli.md"], flags=re.MULTILINE):
         title = section.partition("\n")[0]
         if title.startswith("everwrite "):
-            options = re.findall(r"(?:^\| `| / )(--[\w-]+)", section, re.MULTILINE)
+            options = re.findall(r"(?:^[|-] `| / )(--[\w-]+)", section, re.MULTILINE)
             options += re.findall(r"--[\w-]+", "".join(re.findall(r"^Options: .*", section, re.MULTILINE)))
             lines += [title, *(f"{title} {each}" for each in options)]
     assert len(lines) > 300
