@@ -66,6 +66,8 @@ DATA_GROUPS = {
 }  # fmt: skip
 # An option that so many commands share is described at the top of the page.
 COMMON_OPTION_USES = 6
+# Fewer options than this are described again, and not by a link to another command.
+LINKED_OPTIONS_MIN = 3
 COMMON = "the common options"
 SETTING_COLUMNS = ("Default", "Meaning", "Allowed")
 LOGIN_OPTIONS = click.command("login")(login_options(lambda: None)).params
@@ -310,20 +312,24 @@ def command_section(context: click.Context, described: dict[tuple[str, str], str
         yield f"Arguments: `{' '.join(arguments)}`\n"
     yield from help_paragraphs(command)
     records, whole_sets = own_options(context)
-    by_section: dict[str, list[str]] = {COMMON: []}
-    own = []
+    by_section: dict[str, list[tuple[str, str]]] = {COMMON: []}
     for record in records:
-        if record in described:
-            by_section.setdefault(described[record], []).append(f"`{record[0].split()[0]}`")
+        by_section.setdefault(described.get(record, ""), []).append(record)
+    phrases, own = [], by_section.pop("", [])
+    for section, shared in by_section.items():
+        names = [f"`{flags.split()[0]}`" for flags, _ in shared]
+        if section == COMMON:
+            phrases.append(", ".join([*names, *whole_sets]))
+        elif len(shared) >= LINKED_OPTIONS_MIN:
+            phrases.append(f"{', '.join(names)} as in {section}")
         else:
-            own.append(record)
-            described[record] = f"[{path.partition(' ')[2]}](#{path.replace(' ', '-')})"
-    phrases = [", ".join([*by_section.pop(COMMON), *whole_sets])]
-    phrases += [f"{', '.join(flags)} as in {section}" for section, flags in by_section.items()]
+            own += shared
+    for record in own:
+        described.setdefault(record, f"[{path.partition(' ')[2]}](#{path.replace(' ', '-')})")
     if any(phrases):
         yield f"Options: {'; '.join(filter(None, phrases))}.\n"
     if own:
-        yield options_list(own)
+        yield options_list(sorted(own, key=records.index))
 
 
 def command_line() -> str:
