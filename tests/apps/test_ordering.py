@@ -187,10 +187,7 @@ def test_no_job_is_lost_or_repeated_and_workers_outlive_the_home(tmp_path, names
             wait_for_work(libraries, time.time() + 1)
             cluster.start([leader])
             cluster.wait_ready()
-        # No job is on its way when the link fails. Its reply would come after the client's timeout, as from one Redis.
-        pause_and_check(libraries, tmp_path)
         with lost(cluster, "cut", HOME, "r1"):
-            (tmp_path / "pause").unlink()
             time.sleep(CUT_SECONDS)
         wait_for_work(libraries, time.time())
         pause_and_check(libraries, tmp_path)

@@ -88,6 +88,7 @@ class Directory:
         self.watchers: list[Callable[[Mapping[bytes, User]], object]] = []
         self._store = store
         self._items: list[tuple[bytes, bytes]] = []
+        self._unlisted: set[bytes] = set()  # read since `_items`, which may never list them
         self._turn = 0  # the next of `_items` whose histories are reread
         self._apply()
         self.refresh()
@@ -111,13 +112,14 @@ class Directory:
         start = self._turn if self._turn < len(items) else 0
         self._turn = start + REREAD_USERS
         changed = set() if items == self._items else {*items} ^ {*self._items}
-        self._reread({key.removeprefix(PREFIX) for key, _ in (*changed, *items[start : self._turn])})
-        self._items = items
+        self._reread(self._unlisted | {key.removeprefix(PREFIX) for key, _ in (*changed, *items[start : self._turn])})
+        self._items, self._unlisted = items, set()
 
     def refresh_user(self, name: bytes) -> None:
         """Take the changes of one user. It reads no other user."""
         if NAME.fullmatch(name):
             self._reread([name])
+            self._unlisted |= self.records.keys() & {name}
 
     def put(self, name: bytes, expected: bytes, record: bytes, rules: Sequence[bytes] = ()) -> bytes | None:
         """Store a user's record if it is `expected` now; else return what it is. Raises ValueError for a bad one.

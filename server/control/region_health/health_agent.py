@@ -226,6 +226,7 @@ class HealthAgent:
         self.changes: Counter[tuple[str, str]] = Counter()
         self._began = trio.current_time()
         self._met = False  # whether this node has seen a quorum of its region since its start
+        self._failed = set[str]()  # the unhealthy regions that the followers were told of
         self._late = set[str]()  # the regions that it is far behind
         self._down_at: dict[str, float] = {}  # when it last found each down
         self._lacks: tuple[str, ...] = ()  # see `HealthReport`
@@ -314,8 +315,9 @@ class HealthAgent:
         for change in changes:
             self._changed(now, change)
         # A region can return and fail again while it still counts as unhealthy.
-        for region, state in self.health.states().items():
-            if state is State.UNHEALTHY and self.health.verdicts(now).get(region) is Finding.DOWN:
+        self._failed = {region for region in self._failed if self.health.states().get(region) is State.UNHEALTHY}
+        for region in self._failed:
+            if self.health.verdicts(now).get(region) is Finding.DOWN:
                 self._tell_followers(region)
         current = not changes and report.recovering == self.health.recovering()
         self._made, self._answers = (now, report if current else None), {}
@@ -531,6 +533,7 @@ class HealthAgent:
         if failure is not None and event["at_ms"] - failure.at_ms > NEWS_SECONDS * 1000:
             return  # declared long ago: it is news for this node alone, which has just started
         if change.after is State.UNHEALTHY:
+            self._failed.add(change.region)
             self._tell_followers(change.region)
 
     def _tell_followers(self, region: str) -> None:

@@ -83,6 +83,20 @@ cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
     return batch.opened_ns + min(<int64_t>GATHER_NS, (batch.deadline_ns - batch.opened_ns) // 4)
 
 
+cdef bint _renew_deadlines(Batch* batch, int64_t now, int64_t timeout_ns) noexcept nogil:
+    """Give commands that have waited for their home the time to commit. False: the batch has others."""
+    cdef size_t i
+    for i in range(batch.count):
+        if batch.slots[i] == NULL or not (batch.slots[i].homed and batch.slots[i].patient):
+            return False
+        if batch.slots[i].latest_ns <= now:
+            return False
+    batch.deadline_ns = now + timeout_ns
+    for i in range(batch.count):
+        batch.slots[i].deadline_ns = batch.deadline_ns
+    return True
+
+
 @cython.final
 cdef class BatchExchange:
     """Sends the batches of a `ForwardQueue`, and delivers their replies."""
@@ -199,6 +213,8 @@ cdef class BatchExchange:
         batch.sent_ns = now
         if batch.member >= FIRST_AWAY:
             return self._send_away(batch, flags)
+        if left < self.queue.levels.timeout_ns // 2 and _renew_deadlines(batch, now, self.queue.levels.timeout_ns):
+            left = batch.deadline_ns - now
         # The target gives up first: it can say more than that it hasn't answered.
         left = left - left // 10 if left > 1_000_000 else 1_000_000
         self.queue.counters.batches += 1

@@ -322,9 +322,6 @@ cdef class ForwardQueue:
             self.counters.retried += 1
             if target == TARGET_HERE:
                 target = 0
-            if slot.homed:
-                # The wait for its home must not use up the time for its commit.
-                slot.deadline_ns = max(slot.deadline_ns, min(slot.latest_ns, monotonic_ns() + self.levels.timeout_ns))
         if not self.enter(slot, text, slot.size, target):
             answer(self.connections, slot, NO_MEMORY)
 

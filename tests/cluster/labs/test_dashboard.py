@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.cluster.consistency.test_regional_prefixes import make_regional
-from tests.cluster.processes import REGIONS, Lab, client, everwrite, running_lab
+from tests.cluster.processes import REGIONS, Lab, client, everwrite, http_get, running_lab
 from tests.support import eventually
 from tests.support.browser import browser_page, expect
 from tests.support.ports import free_base
@@ -47,6 +47,8 @@ def test_a_newcomer_sees_divergence_convergence_and_failover(tmp_path):
         expect(verdict).to_have_text("converged")
         expect(cut).to_contain_class("good")
 
+        # The lab may be younger than the interval at which nodes copy each other's history.
+        assert http_get(lab.port("eu-west", "http"), "/v1/cluster/history")[0] == 200
         page.get_by_label("Region", exact=True).select_option("us-east")
         press(page, "Kill region")
         expect(page).to_have_url(address(lab, "eu-west"))

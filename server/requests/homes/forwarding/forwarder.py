@@ -54,12 +54,12 @@ from everwrite.server.requests.homes.homes import Homes, refused
 from everwrite.server.requests.homes.moves import Move, is_order
 from everwrite.server.requests.homes.order_table import HERE
 from everwrite.server.requests.rpc.error_replies import error_reply
-from everwrite.server.requests.rpc.remote import Remote, request_of
 from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, no_answer, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["HomeForwarder"]
 
@@ -80,7 +80,6 @@ KEEPING_UP_SECONDS: Final = 0.5
 
 _NOT_RUN: Final = Result(Status.NOT_RUN)
 _IN_DOUBT: Final = b"-WRITETIMEOUT "
-_NOT_DONE: Final = b"-LOADING ", b"-UNAVAILABLE ", b"-OVERLOADED "
 
 
 @dataclass(slots=True, eq=False)
@@ -312,17 +311,16 @@ class HomeForwarder:
                 spawn(self._nursery, self._put_back, shipment, pops, result)
 
     async def _put_back(self, shipment: _Shipment, pops: UnclaimedPops, result: Result) -> None:
-        if result.status is Status.UNKNOWN:
+        if is_late := result.status is Status.UNKNOWN:
             shipment.patience = KEPT_SECONDS
             result = shipment.withheld or await self._inquire(shipment)
             if not await self._catch_up(shipment, result, math.inf):
                 return
-        for words in pops.undo(dict(enumerate(split_replies(result.replies))) | result.by_index):
-            while True:
-                reply = await self._remote.run_anywhere(request_of(words), Level.LOCAL_QUORUM, 2, ASKED_SECONDS)
-                if not reply.startswith(_NOT_DONE):
-                    break
-                await trio.sleep(RECHECK_SECONDS)
+        moves = self._table.homes_of([key for _, keys, _ in shipment.commands() for key in keys])
+        # After a failover, the new home may still have the items.
+        if all(self._table.writer_of(move) == shipment.home for move in moves):
+            replies = dict(enumerate(split_replies(result.replies))) | result.by_index
+            await pops.put_back(replies, self._remote, is_late=is_late)
 
     def _barred(self, home: str, commands: Callable[[], Sequence[tuple[int, list[bytes], bool]]]) -> Result | None:
         """The refusals of the commands whose keys must not go to their home."""

@@ -1,17 +1,27 @@
-"""Puts back what a blocking pop has removed at its home, if the client never got the reply. Sans-I/O."""
+"""Puts back what a blocking pop has removed at its home, if the client never got the reply."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import logging
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+import trio
+
 from everwrite.server.commands.handlers.command_table import keys_of
-from everwrite.server.commands.resp.decoding import decode_all
+from everwrite.server.commands.resp.decoding import decode_all, error_text
 from everwrite.server.commands.resp.resp import RespParser, format_float
+from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.messages import Forward
 from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
+from everwrite.server.requests.rpc.remote import Remote, request_of
 
 __all__ = ["UnclaimedPops"]
+
+logger = logging.getLogger("everwrite.homes")
+
+ATTEMPTS: Final = 60
+ATTEMPT_SECONDS: Final = 10.0
 
 _MOVES: Final = b"BLMOVE", b"BRPOPLPUSH"
 # A stream keeps an entry that was read as pending, so that consumers can claim it.
@@ -37,16 +47,30 @@ class UnclaimedPops:
     def __bool__(self) -> bool:
         return bool(self._pops)
 
-    def undo(self, replies: Mapping[int, bytes]) -> Iterator[list[bytes]]:
-        """The commands, on stored keys, that reverse these replies. The newest pop comes first."""
+    async def put_back(self, replies: Mapping[int, bytes], remote: Remote, *, is_late: bool) -> None:
+        """Reverse the pops that have these replies, the newest first.
+
+        A late move stays: the application may have recovered its item, and given it to another worker.
+        """
         for index in sorted(self._pops.keys() & replies.keys(), reverse=True):
             (words, stored), (reply,) = self._pops[index], decode_all(replies[index])
             if isinstance(reply, list) and (words[0].upper() in _MOVES or not isinstance(reply[0], bytes)):
                 reply = reply[0]  # of a session, beside its token
-            if isinstance(reply, bytes):
-                yield _reverse_move(words, stored, reply)
+            if isinstance(reply, bytes) and not is_late:
+                await _write(remote, _reverse_move(words, stored, reply))
             elif isinstance(reply, list):
-                yield _reverse_pop(words, stored[reply[0]], reply[1:])
+                await _write(remote, _reverse_pop(words, stored[reply[0]], reply[1:]))
+
+
+async def _write(remote: Remote, words: list[bytes]) -> None:
+    for _ in range(ATTEMPTS):
+        reply = await remote.run_anywhere(request_of(words), Level.LOCAL_QUORUM, 2, ATTEMPT_SECONDS)
+        if reply and not reply.startswith(b"-"):
+            return
+        if reply.startswith((b"-WRITETIMEOUT", b"-WRONGTYPE")):
+            break
+        await trio.sleep(1)
+    logger.error("a popped item that no client got may be lost: %s [event=pop_unreturned]", error_text(reply))
 
 
 def _reverse_move(words: list[bytes], stored: Mapping[bytes, bytes], item: bytes) -> list[bytes]:

@@ -38,3 +38,15 @@ def test_a_change_decodes_only_its_user(monkeypatch):
     assert decoded == [b""]
     assert [[*before] for before in told] == [[b"7"]]
     assert len(users.users) == 20
+
+
+def test_a_user_that_comes_and_goes_between_two_refreshes_is_removed():
+    record = encode_user(user_with("on nopass"))
+    with open_store(1) as store:
+        users = Directory(store, Policy())
+        users.put(b"brief", b"", record)
+        users.refresh_user(b"brief")
+        assert users.is_valid(b"brief", b"")
+        users.put(b"brief", record, b"")
+        users.refresh()
+        assert not users.is_valid(b"brief", b"")
