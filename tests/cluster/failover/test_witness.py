@@ -267,7 +267,8 @@ def test_it_is_added_replaced_and_removed(tmp_path):
         assert "witness/@witness" in voters()
         assert "the regions that can are r0, r1" in refusal("config", "lead", "witness")
         assert "no region witness" in refusal("home", "move", "homed:", "witness")
-        assert "--failover manual" in refusal("config", "set", "replication.witness=none")
+        plan = cluster.tool("config", "set", "replication.witness=none", "--dry-run", at="r0")[1]
+        assert "ends the guarantee: the home fails over automatically" in plan
         health = cluster.get(cluster.first_up(), "/v1/health")
         assert [each["region"] for each in health["regions"]] == ["r0", "r1"]
         assert "witness" not in json.dumps(
@@ -295,11 +296,11 @@ def test_it_is_added_replaced_and_removed(tmp_path):
             cluster.command("r0", 0, "INCR", COUNTER)
             cluster.must("config", "lead", "r0", at="r0")
             cluster.must("config", "set", "features.alerts=off", at="r0")
-        cluster.move_home("homed:", "r0", "--failover=manual")
         cluster.must("config", "set", "replication.witness=none", at="r0")
         eventually(lambda: voters() == ["r0/r0-0", "r1/r1-0"], seconds=SECONDS)
         assert status(cluster)["witness"] is None
         assert cluster.witness.background.stop(signal.SIGTERM) == 0
+        assert cluster.command("r1", 0, "INCR", COUNTER) == 3
 
 
 @pytest.mark.slow
