@@ -72,7 +72,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Digests:
-    """Of each node asked about either the items in it (`lists`, by its index), or the sums of its children."""
+    """The answer to an ask: for each tree node, its items (`lists`, by index) or the sums of its children."""
 
     bits: int
     prefixes: Numbers

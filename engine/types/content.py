@@ -11,7 +11,7 @@ __all__ = ["NO_CONTENT", "KeyContent"]
 
 
 class KeyContent(NamedTuple):
-    """`kind` is one of `KIND_NAMES`, and times are Unix ms.
+    """A key's value and TTLs. `kind` is one of `KIND_NAMES`, and times are Unix ms.
 
     `elements` has a name and a value for each element, or for each of its writes if they all count. A score is text.
     A string has one element with an empty name. A bounded counter has one: its minimum and the amount above it.

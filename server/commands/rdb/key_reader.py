@@ -20,7 +20,7 @@ def as_map(flat: list[Any]) -> dict[bytes, Any]:
 
 @dataclass(slots=True)
 class KeyReader:
-    """`call` runs a command, and returns its RESP2 reply or raises. `field_ttls`: the server may have them."""
+    """Reads keys through `call`, which returns a command's RESP2 reply. `field_ttls`: the server may have them."""
 
     call: Callable[..., Any]
     key: bytes

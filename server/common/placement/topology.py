@@ -105,7 +105,7 @@ class TopologyView(NamedTuple):
 
 
 class Stalls:
-    """Of which origins one peer lacks something, and since when it has got nothing more of it.
+    """Tracks the origins that one peer lacks and makes no progress in.
 
     An origin is stalled from the time that the peer's position has stood still for `after` seconds while this node
     held more, until the peer has what this node held at that time: the usual way then has to fail anew.

@@ -214,9 +214,9 @@ class Draft:
             for region in sorted({*self._now.stranded} - {*new.stored_in}):
                 refusal = Refusal(f"{region} may have the last copy of keys of {old}: allow {region} too")
                 yield _Hazard(old, [region], refusal, refusal)
-        elif old.writers and not new.writers:
+        elif old.writers and not new.writers and new.owner:
             text = f"only {new.owner} could write the keys of {old}, but may not store them: allow it, or add --force"
-            yield from [_Hazard(old, old.stored_in, Refusal(text, forceable=True))] * bool(new.owner)
+            yield _Hazard(old, old.stored_in, Refusal(text, forceable=True))
 
     def _scope_refusal(self, old: Range) -> str:
         before, after = self._before.state.settings, self._after.state.settings
@@ -227,7 +227,7 @@ class Draft:
                 f"{old.instance} --as NUMBER`, use or delete them, and hand the database back"
             )
         if (number in regional_in(before)) != (number in regional_in(after)):
-            where = " in every region" * old.is_regional
+            where = " in every region" if old.is_regional else ""
             return f"database {number} is not empty, so its scope cannot change: stop its clients, run FLUSHDB{where}"
         keepers = regional_prefixes(before if old.is_regional else after)
         prefix = next(filter(old.prefix.startswith, keepers))

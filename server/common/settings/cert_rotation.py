@@ -29,7 +29,7 @@ logger = logging.getLogger("everwrite.server")
 
 
 class Rotation:
-    """See the module. `use(server, client)` gets new TLS contexts for the accepting and the dialling side."""
+    """Reloads changed certificates. `use(server, client)` gets the new TLS contexts for accepting and dialling."""
 
     def __init__(self, config: NodeConfig, use: Callable[[ssl.SSLContext, ssl.SSLContext], None]) -> None:
         self._config = config

@@ -60,8 +60,8 @@ class Change(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Document(msgspec.Struct, array_like=True, frozen=True):
-    """See the module. `founded`: when the first one was made, and the store of its node. `history` ends with what holds
-    now, and is empty before the first version."""
+    """The cluster configuration. `founded` has the time and the store of the first document. `history` ends with the
+    current version, and is empty before the first one."""
 
     epoch: int = 0
     founded: tuple[int, int] = (0, 0)

@@ -35,8 +35,8 @@ _EARLIER: Final = b"bucket/"
 
 
 class Policy(msgspec.Struct, array_like=True, frozen=True):
-    """`name` is one of POLICIES, or empty: that of the next shorter prefix. `resolver`: of "custom", as
-    module:function."""
+    """A bucket's conflict policy. `name` is one of POLICIES, or empty to inherit that of the next shorter prefix.
+    `resolver` is the module:function of the policy "custom"."""
 
     name: str
     resolver: str = ""
@@ -53,8 +53,7 @@ def configured_policies(config: NodeConfig) -> dict[bytes, Policy]:
 
 
 class Policies:
-    """See the module. `resolvers`: those that may be chosen; a name that comes from elsewhere must not load anything
-    else.
+    """The policy of each bucket. Only `resolvers` may be chosen: a name from elsewhere must not load other code.
 
     The `followers` are called after each change.
     """

@@ -142,7 +142,7 @@ def newest_in(store: Database) -> Document:
 
 
 class ConfigAgent:
-    """See the module.
+    """Keeps this node's copy of the configuration, and votes on changes.
 
     `regions` gives the other regions with their nodes that can be reached, `neighbours` the nodes of this one with data
     that can be, `roll` who may vote; `call` has a node do something. `written` is called after something was written.

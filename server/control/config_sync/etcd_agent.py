@@ -42,8 +42,8 @@ _TROUBLE: Final = (UnreachableError, ConnectionLostError, ServerError, ConfigErr
 
 
 class EtcdAgent(ConfigAgent):
-    """See the module, and `ConfigAgent` for what else it takes. `prefix`: of the cluster's keys, with a slash at its
-    end; `lease_seconds`: how long the node counts as there without a word; `left_out`: regions that were expelled."""
+    """A `ConfigAgent` whose decisions etcd makes. `prefix` begins the cluster's keys, and ends with a slash. A silent
+    node counts as present for `lease_seconds`. `left_out` has the expelled regions."""
 
     def __init__(
         self,

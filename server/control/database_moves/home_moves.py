@@ -27,7 +27,7 @@ RETRY_SECONDS_MAX: Final = 5.0
 
 
 class HomeMoves(Runner):
-    """`place` and `living` are those of `Resumption`."""
+    """Runs the interrupted moves of homes. `place` and `living` are those of `Resumption`."""
 
     kind = "home"
 

@@ -65,7 +65,7 @@ class LateSet(msgspec.Struct, array_like=True, frozen=True):
 
 
 class LateSets:
-    """`written` tells replication of a write to the store. Changes raise `StorageError`."""
+    """Lists and discards sets of late writes. `written` starts replication. Changes raise `StorageError`."""
 
     def __init__(self, store: Database, written: Callable[[], object]) -> None:
         self._store, self._written = store, written

@@ -31,7 +31,7 @@ _PHASES: Final = "fence", "decide", "confirm"
 
 
 class _Intent(msgspec.Struct, array_like=True, frozen=True):
-    """`wish` changes the scopes `paths` of the configuration `version`. Once it `is_fenced`, nodes may vote on it."""
+    """A pending change: `wish` changes the scopes `paths` of `version`. Once it `is_fenced`, nodes may vote on it."""
 
     wish: Wish
     version: int
@@ -41,7 +41,7 @@ class _Intent(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ScopeChanges(Runner):
-    """`place` and `living` are those of `Resumption`. `written()` starts replication of the entry."""
+    """Runs changes of scope. `place` and `living` are those of `Resumption`. `written()` starts replication."""
 
     kind = "scope"
 

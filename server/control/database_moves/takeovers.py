@@ -29,7 +29,7 @@ RETRY_SECONDS_MAX: Final = 600.0
 
 
 class Takeovers(Runner):
-    """`living` is that of `Resumption`."""
+    """Runs interrupted takeovers and hand-backs. `living` is that of `Resumption`."""
 
     kind = "takeover"
 

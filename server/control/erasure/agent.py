@@ -112,7 +112,7 @@ class _Job:
 
 
 class ErasureAgent:
-    """`run_commands` is that of `KeyJobs`. `flush()` has the replicator send what the agent has logged.
+    """Runs this node's erasures. `run_commands` is that of `KeyJobs`. `flush()` sends what the agent has logged.
 
     Attributes:
         listed: By id, the first stored keys that recent dry runs have found. The log would take them to all regions.

@@ -55,7 +55,7 @@ class ErasureStatus(msgspec.Struct):
 
 
 class Erasures(Runner):
-    """`kafka`: whether this node replicates through Kafka.
+    """Starts erasures, and reports their progress. `kafka`: whether this node replicates through Kafka.
 
     `selected(number)` is the id of the database that this region's clients get under a number.
     """

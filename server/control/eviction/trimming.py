@@ -13,7 +13,7 @@ SILENCE_SECONDS: Final = 5.0
 
 
 class Trimming:
-    """Of the regions that hear from each other, the first by name trims. A `drained` one does not count.
+    """Chooses the region that trims: the first by name of those that hear each other, unless it is `drained`.
 
     A region is heard if one of its nodes is connected, or if its writes arrive, which they may through a relay.
     `reachable` gives the connected nodes by region, and `names` the region and node of each origin.

@@ -24,7 +24,8 @@ PEERS_SECONDS: Final = 30.0
 
 @dataclass(eq=False)
 class Shredding:
-    """`replicated(vector)`: whether the peers have applied it. `offload` runs a blocking function.
+    """Rewrites files without dropped keys. `replicated(vector)`: whether the peers have applied it. `offload` runs a
+    blocking function.
 
     `next_progress` is that of `Arrivals`. The `followers` keep copies of keys outside the store. Each is awaited with
     a predicate of the dropped keys, and deletes its copies of them.

@@ -25,7 +25,7 @@ _ENTRY: Final = b"transfer/forgotten"
 
 
 class _Saved(msgspec.Struct):
-    """`notes` are timestamps by key hash. `lost` is that of an update for which there was no room."""
+    """The stored notes: timestamps by key hash. `lost` is that of an update for which there was no room."""
 
     notes: dict[int, int] = {}
     lost: int = 0

@@ -125,7 +125,7 @@ class _Claim(msgspec.Struct, frozen=True):
 
 
 class TransferRecords:
-    """`written` is called after each change, to replicate it. Methods raise `StorageError`.
+    """Reads and writes the records. `written` starts their replication. Methods raise `StorageError`.
 
     The claim, which names the one run that may write, is an entry of its own: the last writer of an entry wins, and a
     concurrent report must not undo a cancellation.

@@ -65,7 +65,7 @@ class View(NamedTuple):
 
 
 class Step(NamedTuple):
-    """`run` does what `text` says, and resumes what is `stopped`. It is None if no running region can do that.
+    """One step of a takeover. `run` does what `text` says, and resumes what is `stopped`.
 
     If it can do only a part, it returns a string that says so.
     """

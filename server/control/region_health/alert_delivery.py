@@ -24,7 +24,7 @@ PAUSE_SECONDS: Final = 2.0
 
 
 class Alerts:
-    """`command` is run with an alert as JSON on its standard input; `webhook` gets it as the body of a POST."""
+    """Delivers alerts as JSON: on the standard input of `command`, and as the body of a POST to `webhook`."""
 
     def __init__(self, command: str, webhook: str) -> None:
         self.configure(command, webhook)

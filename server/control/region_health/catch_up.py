@@ -34,7 +34,7 @@ Compare = Callable[[], bool]
 
 
 class Arrears:
-    """See the module."""
+    """The writes that other nodes had when this node met them, and that it still has to receive."""
 
     def __init__(self, store: Database, replicator: Replicator, compare: Compare) -> None:
         self._store = store

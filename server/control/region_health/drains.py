@@ -82,7 +82,7 @@ class _HandOver:
 
 
 class Drains(Runner):
-    """See the module. `neighbours` gives the other nodes of this region."""
+    """Drains a region, and reports the progress. `neighbours` gives the other nodes of this region."""
 
     kind = "drain"
 

@@ -222,7 +222,7 @@ class _Heard:
 
 
 class Health:
-    """See the module. Times are seconds of the caller's clock.
+    """Derives each region's state from the nodes' reports. Times are seconds of the caller's clock.
 
     A witness has an opinion like any region. It gets no clients, so `regions`, `states` and `look` leave it out.
     """

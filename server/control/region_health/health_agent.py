@@ -175,7 +175,7 @@ class DiskProbe:
 
 
 class HealthAgent:
-    """See the module.
+    """Polls other nodes, and reports this node's health.
 
     `regions`: the nodes that can be asked, by region, those of this one besides; `call` asks one, as `Remote.call`.
     `declared` gives the failures that operators have declared, and `drained` the stand-in of each drained region.

@@ -19,7 +19,7 @@ WEIGHT: Final = 1 / SAMPLE_MAX
 
 
 class LocalHealth:
-    """`multiplier`, from 1, stretches both the interval of polls and the time that their answers may take."""
+    """Measures this node's overload. `multiplier`, from 1, stretches the interval and the timeout of polls."""
 
     def __init__(self) -> None:
         self.multiplier = 1.0

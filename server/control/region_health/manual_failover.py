@@ -31,8 +31,8 @@ logger = logging.getLogger("everwrite.health")
 
 
 class Failing:
-    """See the module. `regions` gives the other ones with their nodes that can be reached, `positions` asks one how far
-    its logs go, and `changed` is called when something was written."""
+    """Declares regions failed, and restores them. `regions` gives the reachable nodes of other regions, `positions`
+    asks a region for its log positions, and `changed` is called after a write."""
 
     def __init__(
         self,

@@ -38,7 +38,7 @@ LOOK_SECONDS: Final = 0.5
 
 
 class MissedAgent:
-    """See the module.
+    """Finds the writes that a failed region had not replicated.
 
     `handlers` get every message of other nodes first, and this one is among them while a region is away. `hears` tells
     whether anybody hears a region (None: it was given up), `positions` asks how far its nodes' logs go (None: too few

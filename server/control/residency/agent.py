@@ -44,7 +44,7 @@ SILENT: Final = "not reporting"
 
 
 class ResidencyAgent(Runner):
-    """`flush()` has the replicator act on what the agent has changed.
+    """Runs this node's part of a plan. `flush()` has the replicator act on what the agent has changed.
 
     `release_rights` is `Rights.release`.
     """

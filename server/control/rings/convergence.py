@@ -56,7 +56,7 @@ class _Part(msgspec.Struct, array_like=True):
 
 
 class Convergence:
-    """See the module.
+    """Proves that all regions have every write up to some time.
 
     `regions` gives the nodes that can be asked by region, this one's neighbours among them; `positions` how far a
     region has come, None when too few answer. `stores`: this node holds keys. `drift_ms`: how far clocks may be apart.

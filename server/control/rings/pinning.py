@@ -29,7 +29,7 @@ _IDLE_TOPIC: Final = "idle_scope_pins"
 
 
 class Surveyor(Protocol):
-    """See `inspection.inspector.Inspector`."""
+    """Asks all nodes a question, as `inspection.inspector.Inspector` does."""
 
     topics: dict[str, Any]
 

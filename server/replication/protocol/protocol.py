@@ -83,14 +83,14 @@ __all__ = [
 class Role(enum.Enum):
     """This node's part on the connection."""
 
-    __hash__ = object.__hash__  # that of enums is slow, and with each message something is looked up by these
+    __hash__ = object.__hash__  # Enum's own hash is slow, and every message looks up TRANSITIONS
 
     RECEIVER = "receiver"
     SENDER = "sender"
 
 
 class State(enum.Enum):
-    """Where the connection stands."""
+    """The state of a connection."""
 
     __hash__ = object.__hash__
 
@@ -123,11 +123,14 @@ class Local(enum.Enum):
 
 Event = type[Message] | Local
 
-# What doesn't belong to the stream and may come at any time after the hello, by who sends it.
+# The messages that change no state, and may come at any time after the hello.
 _FROM_BOTH: Final = (
     RingNews, RingState, RingVote, Reroute, Forward, Forwarded, Probe, Receipt, LeaseRequest, LeaseGrant,
-    TenureNews, Commits, ResidencyNews, VersionNews, LinkNews,
+    TenureNews, Commits, ResidencyNews, VersionNews, LinkNews, Heartbeat,
 )  # fmt: skip
+
+
+_CLOSING: Final[dict[Event, State]] = {Goodbye: State.CLOSED, Local.CLOSE: State.CLOSED}
 
 
 def _from_sender(state: State) -> dict[Event, State]:
@@ -138,31 +141,28 @@ def _from_sender(state: State) -> dict[Event, State]:
 def _from_receiver(state: State) -> dict[Event, State]:
     events = (
         Ask, Want, *_FROM_BOTH, Reconcile, Watch, Changed, Taken, Subscriptions, PublishedAck, RouteCounts, Backfill,
-        PartsTaken,
+        PartsTaken, Ack, Pull,
     )  # fmt: skip
     return dict.fromkeys(events, state)
 
 
-# A receiver in PULLING holds back what belongs to the stream and takes it through the table again,
-# from STREAMING, once it has the state that it asked for, or the update that has blocked it.
+# A receiver in PULLING holds back the stream's messages. It replays them from STREAMING once it has the pulled state,
+# or the update that has blocked it.
 # One in RESYNC_BLOCKED does the same, from RESYNCING, while it waits for a table repair.
 TRANSITIONS: Final[dict[Role, dict[State, dict[Event, State]]]] = {
     Role.RECEIVER: {
         State.AWAIT_HELLO: {
             Hello: State.STREAMING,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.STREAMING: {
             Batch: State.STREAMING,
-            Heartbeat: State.STREAMING,
             Resync: State.RESYNCING,
             Want: State.STREAMING,
             **_from_sender(State.STREAMING),
             Local.PULL_SENT: State.PULLING,
             Local.BLOCKED: State.PULLING,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.PULLING: {
             KeyState: State.STREAMING,
@@ -171,28 +171,22 @@ TRANSITIONS: Final[dict[Role, dict[State, dict[Event, State]]]] = {
             Resync: State.PULLING,
             ResyncEnd: State.PULLING,
             Want: State.PULLING,
-            Heartbeat: State.PULLING,
             **_from_sender(State.PULLING),
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.RESYNCING: {
             Batch: State.RESYNCING,
-            Heartbeat: State.RESYNCING,
             **_from_sender(State.RESYNCING),
             ResyncEnd: State.STREAMING,
             Local.BLOCKED: State.RESYNC_BLOCKED,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.RESYNC_BLOCKED: {
             Local.UNBLOCKED: State.RESYNCING,
             Batch: State.RESYNC_BLOCKED,
             ResyncEnd: State.RESYNC_BLOCKED,
-            Heartbeat: State.RESYNC_BLOCKED,
             **_from_sender(State.RESYNC_BLOCKED),
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.CLOSED: {Local.CLOSE: State.CLOSED},
     },
@@ -201,40 +195,26 @@ TRANSITIONS: Final[dict[Role, dict[State, dict[Event, State]]]] = {
             Hello: State.STREAMING,
             Monitor: State.CLOSED,
             Refetch: State.REFETCHING,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.REFETCHING: {
             Refetch: State.REFETCHING,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.STREAMING: {
-            Ack: State.STREAMING,
-            Heartbeat: State.STREAMING,
-            Pull: State.STREAMING,
             **_from_receiver(State.STREAMING),
             Local.LOG_CUT: State.RESYNCING,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.RESYNCING: {
-            Ack: State.RESYNCING,
-            Heartbeat: State.RESYNCING,
-            Pull: State.RESYNCING,
             **_from_receiver(State.RESYNCING),
             Local.RESYNC_SENT: State.POSITIONING,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.POSITIONING: {
-            Ack: State.POSITIONING,
-            Heartbeat: State.POSITIONING,
-            Pull: State.POSITIONING,
             **_from_receiver(State.POSITIONING),
             Local.POSITION_KNOWN: State.STREAMING,
-            Goodbye: State.CLOSED,
-            Local.CLOSE: State.CLOSED,
+            **_CLOSING,
         },
         State.CLOSED: {Local.CLOSE: State.CLOSED},
     },
@@ -247,7 +227,7 @@ def event_name(event: Event) -> str:
 
 
 class Identity(NamedTuple):
-    """Who a certificate says a node is: URI `everwrite://<cluster>/<region>/<node>`."""
+    """A node's identity in its certificate: the URI `everwrite://<cluster>/<region>/<node>`."""
 
     cluster: str
     region: str
@@ -316,10 +296,7 @@ def check_greeting(
 
 
 def check_members(hello: Hello, own: Identity, own_members: tuple[str, ...]) -> None:
-    """Raise `PeerError` when a peer of the own region counts other nodes as the region's than this node does.
-
-    Their majorities could have no node in common, and what one acknowledges the other would miss.
-    """
+    """Raise `PeerError` if a neighbour disagrees about the region's members: their majorities might not intersect."""
     if hello.region == own.region and hello.members and own_members and hello.members != own_members:
         raise PeerError(
             f"peer {hello.region}/{hello.node} says that its region is {', '.join(hello.members)}, and this node that "

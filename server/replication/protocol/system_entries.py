@@ -25,7 +25,7 @@ class RunEntry(msgspec.Struct):
 
 
 class ReportEntry(msgspec.Struct):
-    """How far a store has come, durably, and by which rings (region: epoch) it says so, for garbage collection.
+    """A store's report for garbage collection: its durable positions, and the epoch of each region's ring.
 
     The other fields are for the removal of expired keys: see `everwrite.crdt.ttl.expiry_bound.ClockReport`.
     `absent` has, by REGION/NODE, the timestamp since which the store has had no connection with a node.
@@ -41,7 +41,7 @@ class ReportEntry(msgspec.Struct):
 
 
 class Expelled(msgspec.Struct, frozen=True):
-    """An entry of the log about a store; its name ends with the store's id. `at_ms` is in Unix time."""
+    """The record that a store was expelled, at the Unix time `at_ms`. The entry's name ends with the store's id."""
 
     region: str
     node: str
@@ -49,10 +49,10 @@ class Expelled(msgspec.Struct, frozen=True):
 
 
 class FilledEntry(msgspec.Struct, array_like=True):
-    """What filling keeps across restarts; in the store it is as durable as what it speaks of. Bitmaps.
+    """The state of a node's fills, which is as durable as the filled keys. Sets of partitions are bitmaps.
 
-    `epoch` is that of the ring that it was made by, `restricted` whether streams carried less than everything, and
-    `patched` whether something was filled, since the last survey. For `unverified` and `lacking`, see
+    `epoch` is that of its ring. `restricted`: streams carried only some partitions. `patched`: a partition was filled
+    since the last survey. For `unverified` and `lacking`, see
     replicator/repair/horizon_trust.py. `lacking` includes the partitions that are being refilled; release 0.3 omits it.
     """
 

@@ -12,7 +12,7 @@ __all__ = ["CommitWaits"]
 
 
 class CommitWaits:
-    """`flush()` performs the effects that `gate` has emitted. Without a gate, every write counts as committed."""
+    """Lets tasks await commits. `flush()` performs the effects of `gate`. Without a gate, all writes are committed."""
 
     def __init__(self, gate: CommitGate | None = None, flush: Callable[[], object] = lambda: None) -> None:
         self._gate, self._flush = gate, flush

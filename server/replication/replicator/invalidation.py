@@ -49,7 +49,7 @@ class _Watcher:
 
 
 class Watching:
-    """See the module. `links` are the node's connections by number."""
+    """Both sides of the invalidation of caches. `links` are the node's connections by number."""
 
     def __init__(
         self, membership: Membership, peers: PeerTable, links: Mapping[int, Link], emit: Callable[[Effect], None]

@@ -46,7 +46,7 @@ class _Resync:
 
 
 class PartialCopies:
-    """See the module. Only other regions count: a leader orders its own region's transactions."""
+    """The regions of which this node has a partial copy. Its own never is one: a leader orders its transactions."""
 
     def __init__(self, store: Database, membership: Membership, settings: ReplicationSettings) -> None:
         self._store, self._membership, self._settings = store, membership, settings

@@ -277,10 +277,11 @@ class Replicator:
         sources += [self.recording.next_time, self.monitor.next_time]
         self._timers = Timers(self.path.links, self.rests.agreed, self._dialler, self.region, self.leases, sources)
         self._idleness = Idleness()
-        self._stirred = True  # anything may have changed but positions since `finish` has looked
-        # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
+        self._stirred = True  # more than log positions may have changed since the last `finish`
+        # When the region's heartbeats were last sent. They go together as one *beat*, since each wake-up costs CPU.
         self._beat_at = -math.inf
-        # Among many heartbeats some are always late, and each would start another beat.
+        # The fraction of an interval after which a peer's heartbeat starts the next beat. With many peers some are
+        # always late, and each would start another one.
         self._beat_part = 0.9 if self.peers.many else 0.5
         self.ring_watchers: list[Callable[[], None]] = []  # called after any region's ring has changed
         self._watched_rings: object = None
@@ -338,11 +339,11 @@ class Replicator:
         return self.finish(now)
 
     def resume(self, now: float, connection: int) -> list[Effect]:
-        """Go on with what has arrived before; the answer to a `Resume`."""
+        """Handle the messages that a link has held back, in answer to the effect `Resume`."""
         return self.received(now, connection, None)
 
     def taken(self, now: float, connection: int) -> None:
-        """The peer takes what had to wait for it: a sign of life, also while nothing is read from it."""
+        """The peer has read queued output, which counts as a sign of life."""
         if (link := self.path.links.get(connection)) is not None:
             link.session.held_up(now)
 
@@ -447,7 +448,7 @@ class Replicator:
         return self.path.take_effects()
 
     def stop(self, now: float) -> list[Effect]:
-        """Say goodbye to every peer; no effects but those follow."""
+        """Send `Goodbye` to every peer. No other effects follow."""
         self._stopping = True
         if self.tenures is not None and not self.path.failed:
             self.tenures.stop(now)
@@ -472,11 +473,11 @@ class Replicator:
     def ask(
         self, now: float, question: bytes, answers: int, deadline: float, replicas: tuple[str, ...] | None = None
     ) -> tuple[int, list[Effect]]:
-        """Ask `answers` other replicas of the region what they know more of some keys than this node's store.
+        """Start a quorum read: ask `answers` other replicas of the region for their newer states of some keys.
 
         `question`: of `Store.question`, `deadline` in seconds. Only nodes in `replicas` are asked (None: all). Returns
         a token, and effects; an `Answered`, perhaps among them, has the token and how many answers were joined into the
-        store: fewer than `answers` when the deadline came first, or so many replicas aren't alive.
+        store: fewer than `answers` when the deadline came first, or too few replicas are alive.
         """
         readers = self.leases.readers(now, replicas, answers)
         return self.region.ask(now, question, answers, deadline, readers), self.finish(now, stirred=False)
@@ -608,7 +609,7 @@ class Replicator:
         self._check_recovered(now)
 
     def tell_watchers(self, now: float) -> bool:
-        """Tell the nodes that cache which keys have changed; returns whether any have."""
+        """Send the changed keys to the nodes with caches; returns whether any have."""
         return bool(self._guard(now, None, self.watching.flush))
 
     def handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
@@ -699,7 +700,7 @@ class Replicator:
         return True
 
     def _is_routine(self, link: Receiver | Sender, message: Message) -> bool:
-        """Whether a message concerns nobody but its link."""
+        """Whether a message concerns only its link."""
         if not isinstance(message, Heartbeat):
             return isinstance(message, (Probe, Receipt))
         same = (message.reaches is None or link.session.reaches == frozenset(message.reaches)) and not self.handlers
@@ -742,7 +743,7 @@ class Replicator:
     def _order_links(self) -> None:
         """Keep transactions atomically visible, once the cluster has several regions."""
         own = self.identity.region
-        # For good: any link may meet a state that an earlier one has pulled, and that waits for its transactions.
+        # Never disabled again: a state that an earlier link has pulled may still be waiting for its transactions.
         self._state_gate.enabled |= any(peer.region != own for peer in self.peers)
         for peer in self.peers:
             if peer.receiver is not None:
@@ -755,7 +756,7 @@ class Replicator:
         self.path.steady = False
 
     def _told(self, now: float, peer: Peer, hello: Hello) -> None:
-        """Take in what a checked hello says of the peer's positions."""
+        """Record the positions in a peer's validated hello."""
         peer.told(hello.origin, hello.applied)
         peer.announce(hello.address)
         self._note_held(now, peer, hello.applied)
@@ -803,7 +804,7 @@ class Replicator:
     def finish(self, now: float, *, stirred: bool = True, timed: bool = False) -> list[Effect]:
         """End an event: let every part react, and return the effects.
 
-        `stirred`: anything may have changed. `timed`: what links and dials were due for has been done.
+        `stirred`: anything may have changed. `timed`: the timers of links and dials have just been served.
         """
         self._stirred |= stirred
         self._log_order.note_changes(now)

@@ -33,7 +33,7 @@ _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 @dataclass(slots=True, eq=False)
 class Elsewhere:
-    """`regions()` gives the regions with direct links, each with its reachable nodes: Kafka would store the command."""
+    """Forwards such commands. `regions()` gives the nodes with direct links only: Kafka would store the command."""
 
     gate: ResidencyGate
     remote: Remote

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["PreviousRelease"]
 
-# Of the sender's time, the part to use: an error has to reach it in time.
+# The fraction of the sender's timeout that this node may use, so that an error still reaches it in time.
 THERE_PART: Final = 0.9
 
 
@@ -41,7 +41,7 @@ class _Show(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=
 
 @dataclass(slots=True, eq=False)
 class PreviousRelease:
-    """`regions()` gives the nodes of the regions with direct links."""
+    """Forwards and serves such writes. `regions()` gives the nodes of the regions with direct links."""
 
     store: Database
     shown: ShownStates

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["DRAIN_END", "LEASES", "MOVES", "USE", "Answers", "Broadcast"]
 
-# Topics.
+# The topics: a node's newest moves, home leases, the end of a drain, and each region's use of ordered commands.
 MOVES: Final = 1
 LEASES: Final = 2
 DRAIN_END: Final = 3

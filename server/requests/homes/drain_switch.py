@@ -22,7 +22,8 @@ __all__ = ["DrainSwitch"]
 
 
 class DrainSwitch:
-    """`leave_stand_in` is that of `DrainEnd`, `violation` that of `Planner`, and `leave` that of `OrderSteward`."""
+    """Starts and ends drains. `leave_stand_in` is of `DrainEnd`, `violation` of `Planner`, `leave` of
+    `OrderSteward`."""
 
     def __init__(
         self,

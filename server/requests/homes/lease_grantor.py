@@ -32,7 +32,8 @@ _PROMISES: Final = b"home-lease/"
 
 
 class HomeLeaseRequest(msgspec.Struct, array_like=True, frozen=True):
-    """`wanted`: the moves to the sender's region; one without a cut is a candidacy, which gets no promise.
+    """A request to the voters. `wanted`: the moves to the sender's region; one without a cut is a candidacy, which gets
+    no promise.
 
     `polled`: the moves whose home the sender would replace. `region` is the sender's, and `in_sync` its
     `SyncMeter.report`.

@@ -43,7 +43,8 @@ STALL_SECONDS: Final = 10.0
 
 
 class Standing(NamedTuple):
-    """`reachable`: the voters that a node reaches, with its own region only if that can execute writes.
+    """A node's chances in an election. `reachable`: the voters that a node reaches, with its own region only if that
+    can execute writes.
 
     `eligible`: its region may become a home. `rank`: its turn among the nodes of its region, from 0.
     """

@@ -40,7 +40,7 @@ ASK_SECONDS: Final = 2.0
 
 
 class OrderSteward:
-    """`default` is the node's `ordering`, and `may_order()` says whether all nodes run a release that has it.
+    """Places the homes. `default` is the node's `ordering`, and `may_order()` says whether all nodes support it.
 
     `living()`: this region's reachable data nodes. `met()`: the regions that have ever run.
     `users()`: the regions by their numbers in the reactor.

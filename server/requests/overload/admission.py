@@ -79,7 +79,7 @@ class Entry:
 
 
 class LoadShedder:
-    """See the module. Times are seconds of one clock, which never goes back.
+    """The adaptive concurrency limit and its queue. Times are seconds of one monotonic clock.
 
     `low_seconds`: how long a request of low priority may wait.
     """

@@ -93,7 +93,7 @@ class _Turns(trio.abc.Instrument):
 
 
 class Gate:
-    """See the module. `shedding` says which keys have a low priority. `open`, set before anybody comes: all get in."""
+    """The admission queue. `shedding` knows the keys of low priority. If `open` is set at the start, it admits all."""
 
     def __init__(self, shedding: Shedding, on_overuse: OnOveruse = ignore_overuse) -> None:
         self.open = False

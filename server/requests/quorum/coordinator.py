@@ -42,7 +42,7 @@ MEMBERS_MAX: Final = NODES_MAX + 1
 
 
 class Coordination:
-    """See the module. `timeout_seconds`: how long an operation may wait that says nothing else."""
+    """Serves the reactor's quorum reads and writes. `timeout_seconds` is the default timeout of an operation."""
 
     def __init__(
         self,

@@ -65,7 +65,7 @@ class _Asked(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Rights:
-    """See the module. `place` is this node's region and name, `holders` gives those of all nodes that hold a key.
+    """Transfers rights between nodes. `place` is this node's region and name, `holders` gives those of a key's nodes.
 
     `recovered`: nothing is missing any more that this node's store had before it ended. `changed` is called after a
     write. `apart` is `Gate.apart`. `allows(region, key)`: whether a region may store a key. `closed_origin`: see

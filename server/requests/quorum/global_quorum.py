@@ -142,8 +142,8 @@ class _Held(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Unread(NamedTuple):
-    """Of a key that was written without being read: what this node knew of it (a vector), and what was written, after
-    which timestamp, and when that was taken."""
+    """A write without a preceding read: the key's context at this node, what was written, after which timestamp, and
+    when that was taken."""
 
     seen: Mapping[int, int]
     value: bytes
@@ -160,7 +160,7 @@ class _Found(NamedTuple):
 
 
 class GlobalQuorum:
-    """See the module.
+    """Runs reads and writes at this level.
 
     `joined` is called after states were joined. For acknowledgements nobody waits longer than `patience` seconds,
     whatever a client says: a replica that is filled anew counts on that. `check_replica` is that of `FenceGuard`.

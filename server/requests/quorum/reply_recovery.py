@@ -36,7 +36,7 @@ _End = Callable[[int, Verdict], object]  # takes a request's id and its verdict
 
 
 class ReplyRecovery:
-    """`neighbours()` are the region's live nodes. No node's clock is behind `earliest_ms()`, in Unix milliseconds."""
+    """Recovers replies. `neighbours()` are the region's live nodes. No node's clock is behind `earliest_ms()`."""
 
     def __init__(
         self,

@@ -49,7 +49,7 @@ class _Held(NamedTuple):
 
 
 class Reservations:
-    """See the module. `forgotten`: a timestamp above all windows that this replica may have forgotten.
+    """A replica's reservations. `forgotten` is a timestamp above all windows that it may have forgotten.
 
     `partition_of` gives the partition of a key.
     """

@@ -133,7 +133,7 @@ class _Operation:
 
 
 class Serial:
-    """See the module. The arguments are those of `GlobalQuorum`; `drift_ms` is how far clocks may be apart.
+    """Runs operations at this level. It takes the arguments of `GlobalQuorum`; `drift_ms` bounds the clock skew.
 
     A reservation holds others off for `window_ms`. `chance` gives random numbers from 0 to 1.
     `has_home` and `home_of` are `HomeTable.has_own` and `home_of`. `on_accepted` gets each accepted write: its words,

@@ -83,7 +83,7 @@ class Reserved(NamedTuple):
 
 
 class Rounds:
-    """See the module. The arguments are those of `Serial`."""
+    """Runs the reserve and accept rounds, as proposer and as replica. The arguments are those of `Serial`."""
 
     def __init__(
         self,

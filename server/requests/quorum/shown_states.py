@@ -23,7 +23,7 @@ __all__ = ["ShownStates"]
 
 @dataclass(slots=True, eq=False)
 class ShownStates:
-    """`joined` is called after states were joined."""
+    """Stores such states at a quorum. `joined` is called after states were joined."""
 
     store: Database
     arrivals: Arrivals

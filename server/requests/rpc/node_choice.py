@@ -46,7 +46,7 @@ LARGE_BYTES: Final = 64 << 10
 
 
 class NodeChoice:
-    """See the module. `rings` gives the rings that are known, by region, and `placement` the placement rule."""
+    """Ranks a region's nodes for a key. `rings` gives the known rings by region, and `placement` the placement rule."""
 
     def __init__(
         self, rings: Callable[[], Mapping[str, Ring]], placement: Callable[[], PlacementRule] = lambda: WHOLE_KEY

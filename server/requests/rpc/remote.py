@@ -85,7 +85,7 @@ class _Reply:
 
 
 class Remote:
-    """See the module. `outbound` is that of `frontend`.
+    """Sends and serves requests between nodes. `outbound` is that of `frontend`.
 
     `servers` carries out calls of other nodes, by kind: a payload, and how many seconds it may take, to an answer. An
     `EverwriteError` of theirs says that nothing was done, but for `WriteTimeout`. `choice` is told how long nodes of

@@ -40,9 +40,9 @@ NO_LEADER: Final = (
     b"-UNAVAILABLE no leader has confirmed that this listing would be current; try again (required 1, alive 0)\r\n"
 )
 POLL_SECONDS: Final = 0.01
-# Then a follower asks again, since the leader may have changed.
+# How long a follower waits for the leader's positions. It then asks again, since the leader may have changed.
 POSITIONS_SECONDS: Final = 0.75
-# If a follower is further behind, the leader lists.
+# How long a follower tries to reach those positions. After that the leader lists.
 CATCH_UP_SECONDS: Final = 0.25
 # The part of a request's time that it may wait for a leader; the rest is for the answer.
 WAITING_PART: Final = 0.95
@@ -66,7 +66,7 @@ _VECTOR: Final[msgspec.msgpack.Decoder[Vector]] = msgspec.msgpack.Decoder(Vector
 
 
 class FreshListings:
-    """`quorum_positions()`: how far a majority of the region has its logs; None if too few nodes answer."""
+    """Runs listings. `quorum_positions()` gives a majority's log positions, or None if too few nodes answer."""
 
     def __init__(
         self,
@@ -225,7 +225,7 @@ class FreshListings:
     async def _led_elsewhere(self, partitions: int) -> int:
         """Wait until this node may list all of `partitions` (returns 0), or other nodes lead some (returns those)."""
         while not self._leads(partitions):
-            # First, which also paces a sender that has not heard of the new leader yet.
+            # Sleeping first also paces a sender that has not heard of the new leader yet.
             await trio.sleep(POLL_SECONDS)
             shown = self._leases.shown
             if others := partitions & sum(mask for _, mask in (*shown.leaders, *shown.relays)):

@@ -45,7 +45,7 @@ class _Count(msgspec.Struct, array_like=True, frozen=True):
 
 
 class KeyCounts:
-    """`is_settled(epoch)`: whether this node stores exactly its partitions of that ring."""
+    """Asks for and serves counts. `is_settled(epoch)`: whether this node stores exactly its partitions of that ring."""
 
     def __init__(
         self,

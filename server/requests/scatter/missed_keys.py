@@ -51,7 +51,7 @@ class _Page(msgspec.Struct, array_like=True, frozen=True):
 
 
 class MissedKeys:
-    """`known` bounds the writes that were fetched ahead of their logs."""
+    """Finds and fetches those keys. `known` bounds the writes that were fetched ahead of their logs."""
 
     def __init__(
         self, store: Database, leases: Leases, membership: Membership, coordination: Coordination, remote: Remote

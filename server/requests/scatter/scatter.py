@@ -65,7 +65,7 @@ class _Count:
 
 
 class Scatter:
-    """See the module. Its commands answer later, by `frontend.reply`.
+    """The handlers of those commands. They answer later, by `frontend.reply`.
 
     `wait(regions, seconds, done)` calls `done` with how many other regions hold all that this node has written by now,
     once so many do, or later. `wait_orphaned(node, regions, deadline, done, gone)` does so for a node that cannot be

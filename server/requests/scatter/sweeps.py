@@ -51,7 +51,7 @@ class _Scope(NamedTuple):
 
 
 class Sweeps:
-    """`commands` are the handlers for `Control`. Each step of a sweep may take `timeout_seconds`."""
+    """Runs those commands. `commands` are the handlers for `Control`. Each step may take `timeout_seconds`."""
 
     def __init__(
         self,

@@ -47,7 +47,7 @@ _RELAYED: Final = msgspec.msgpack.Decoder(tuple[dict[int, int]])
 
 
 class Watermarks:
-    """See the module.
+    """Measures each region's staleness.
 
     `regions` gives the nodes that can be asked by region, this one's neighbours among them, and `required` how many of
     a region have to answer (this node not counted): so many that together they hold all that was acknowledged there.

@@ -27,7 +27,7 @@ RELOADABLE: Final = (
 
 
 class Reloader:
-    """`load` reads the node's settings again, or raises `ConfigError`."""
+    """Handles SIGHUP. `load` reads the node's settings again, or raises `ConfigError`."""
 
     def __init__(
         self,

@@ -32,7 +32,7 @@ _UNCOUNTED_OPERANDS: Final = 4
 
 @dataclass(slots=True)
 class Stage:
-    """`expressions` are those of APPLY with their names, and those of FILTER with None.
+    """One stage. `expressions` are those of APPLY with their names, and those of FILTER with None.
 
     With `group_by` it reduces. Otherwise it sorts by `order` (name, descending), and keeps `count` rows from `offset`.
     """

@@ -18,7 +18,7 @@ __all__ = ["Reducer", "parse_reducer"]
 
 
 class Reducer(NamedTuple):
-    """`lift` gives the state of one row, or None to skip it. `merge` may change its first argument.
+    """One reducer. `lift` gives the state of a row, or None to skip it. `merge` may change its first argument.
 
     `empty` is the result without a state. If it `grows`, its state is a collection of the values.
     """

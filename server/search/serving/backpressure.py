@@ -16,7 +16,7 @@ INFLOW_RATIO: Final = 0.75
 
 
 class Backpressure:
-    """`write_seconds` is the limit for `Frontend.limit_writes`; 0 while there is none.
+    """Computes `write_seconds`, the limit for `Frontend.limit_writes`; 0 while there is none.
 
     It follows what this node's writers add, so a queue from replication or from earlier writes does not slow them.
     """

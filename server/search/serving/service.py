@@ -60,7 +60,7 @@ _Task = Callable[[], Awaitable[bytes | None]]
 
 
 class Search:
-    """`handlers` are those for `Control`. The node attaches `warm_up` to its readiness and its leases."""
+    """The search service. `handlers` are for `Control`. The node attaches `warm_up` to its readiness and its leases."""
 
     def __init__(self, host: SearchHost) -> None:
         self._host = host

@@ -24,7 +24,7 @@ ASK_SECONDS: Final = 2.0
 
 
 class WarmUp:
-    """`is_building()` tells whether some index of this node is far from current."""
+    """The wait for indexes after a start. `is_building()` tells whether some index is far from current."""
 
     def __init__(self, host: SearchHost, is_building: Callable[[], bool]) -> None:
         self._host, self._is_building = host, is_building

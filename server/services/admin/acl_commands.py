@@ -30,7 +30,8 @@ ATTEMPTS_MAX: Final = 5
 
 
 class AclCommands:
-    """`run(command)` runs an encoded command at the region's leader and returns its RESP2 reply."""
+    """The handlers of ACL. `run(command)` runs an encoded command at the region's leader and returns its RESP2
+    reply."""
 
     def __init__(self, access: Access, run: Callable[[bytes], Awaitable[bytes]]) -> None:
         self._access, self._directory, self._run = access, access.directory, run

@@ -38,7 +38,7 @@ def set_name(client: Client, name: str) -> None:
 
 
 class ClientCommands:
-    """`more_fields` give further fields of a client's line."""
+    """The handlers of those subcommands. `more_fields` give further fields of a client's line."""
 
     def __init__(self, host: Host, more_fields: Sequence[Callable[[Client], Mapping[str, object]]]) -> None:
         self._host = host

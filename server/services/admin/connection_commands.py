@@ -29,7 +29,7 @@ HELLO_WITHOUT_LOGIN: Final = Error(
 
 
 class ConnectionCommands:
-    """`resets` are called with a client that sends RESET. `hello_fields` give fields that replace HELLO's own."""
+    """Their handlers. `resets` are called with a client that sends RESET. `hello_fields` replace fields of HELLO."""
 
     def __init__(
         self,

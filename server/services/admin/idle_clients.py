@@ -20,7 +20,7 @@ STALL_SECONDS: Final = 3.0
 
 
 class IdleClients:
-    """`seconds`: the timeout; 0: none. Blocked clients, subscribers and those that are `spared` stay connected."""
+    """Closes clients idle for `seconds` (0: never), except blocked ones, subscribers and those that are `spared`."""
 
     def __init__(self, host: Host, parameters: Parameters, spared: Callable[[Client], bool]) -> None:
         self.seconds = host.config.idle_timeout_seconds

@@ -94,7 +94,7 @@ def _terms(key_map: KeyMap, database: int) -> dict[bytes, int]:
 
 
 class KeyspaceInfo:
-    """`expires` and `avg_ttl` are exact up to KEYS_PER_CALL small keys, and else extrapolated from the last scan.
+    """Computes the section. `expires` and `avg_ttl` are exact up to KEYS_PER_CALL small keys, and else extrapolated.
 
     So is the number of regional keys, since the store counts those of all regions together.
     """

@@ -35,7 +35,7 @@ def count_keys(sources: list[Source], positions: list[Position]) -> int | None:
 
 
 class LogCopier:
-    """`stored` is called with the size of each new object, and `pace` with that of each read."""
+    """Archives the logs. `stored` is called with the size of each new object, and `pace` with that of each read."""
 
     def __init__(
         self,

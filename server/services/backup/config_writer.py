@@ -116,7 +116,7 @@ def add_homes(image: Image, nodes: Nodes, target: Layout, warn: Callable[[str], 
 
 @dataclass
 class AddedIndexes:
-    """`kept`: the cluster has other indexes of these names. `refused`: those that were left out, with the reasons."""
+    """The outcome for indexes. `kept`: the cluster has others of these names. `refused`: left out, with the reasons."""
 
     created: list[IndexName] = field(default_factory=list)
     kept: list[IndexName] = field(default_factory=list)

@@ -112,7 +112,7 @@ class _Batch(NamedTuple):
 
 
 class KeyWriter:
-    """`client_of` gives a database's client, for reads and large keys, and `writer_of` its fenced connection.
+    """Writes keys. `client_of` gives a database's client for reads and large keys, `writer_of` its fenced connection.
 
     Methods raise an `EverwriteError`; `counts` stays valid then.
 

@@ -94,7 +94,7 @@ class Conflict(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Journal:
-    """See the module. `bucket_of` tells the bucket of a key, `names` the region and node of origins.
+    """A node's journal. `bucket_of` gives the bucket of a key, and `names` the region and node of origins.
 
     Thread-safe. `keep_bytes` 0: nothing is kept.
     """

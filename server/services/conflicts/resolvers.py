@@ -55,7 +55,7 @@ SIBLINGS: Final = (
 
 
 class Resolvers:
-    """See the module. `reply(client, data)` answers a command later; `names` gives region and node of origins."""
+    """Merges siblings on reads. `reply(client, data)` answers a command later; `names` gives the nodes of origins."""
 
     def __init__(
         self,

@@ -24,7 +24,7 @@ __all__ = ["Feed"]
 
 
 class Feed:
-    """`subscriptions` serves clients. `source` is a watcher of the log."""
+    """The parts of a node's change feed: `subscriptions` serves clients, and `source` watches the log."""
 
     def __init__(
         self,

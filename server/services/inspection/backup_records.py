@@ -28,7 +28,7 @@ class _Record(msgspec.Struct, frozen=True):
 
 
 class BackupRecords:
-    """`coverage()` is that of this node. A failed store reads as having no records, since it must still report."""
+    """The records of backups. `coverage()` is this node's. A failed store has none, since it must still report."""
 
     def __init__(self, store: Database, coverage: Callable[[], Coverage]) -> None:
         self._store, self._coverage = store, coverage

@@ -67,27 +67,12 @@ async def key_report(
         return {"region": region, "node": node, "origin": f"{origin:016x}", "at_ms": timestamp >> 16}
 
     kind, visible, substates = why["type"], why["visible"], why["substates"]
-    form, view = BY_KIND.get(kind), VIEWS.get(kind)
-    size, value, page = None, why.get("value"), None
+    size, value, page = await _preview(store, why, rights, run)
     elements: list[Sequence[bytes]] | None = None
-    if form is not None and "value" not in why:
-        size = substates[kind][KINDS[KIND_NUMBERS[kind]].unit]
-    # The key may change its type between these reads.
-    with suppress(ConfigError):
-        if form is not None and kind in types_with("summary"):  # which counts as an element
-            size = await run([form.size_command, why["key"]])
-        if view is not None and kind in rights:
-            is_whole = kind in types_with("whole")
-            if form is not None and is_whole and size is not None and size <= _WHOLE_VALUES_MAX:
-                size, value = None, await run([why["key"] if word is None else word for word in form.whole])
-            if _is_long(value) or not isinstance(value, bytes | list):
-                page = await view.page(_reader(store, why["key"], view, rights, run), b"")
-            if size is not None and page is not None:
-                elements = [] if is_whole else [row[:_CELLS_MAX] for row in page.rows[:PAGE_ROWS]]
-    if page is None and isinstance(value, dict):
-        page = Page(facts=[(str(name), _text(each)) for name, each in value.items()])
-    elif page is None and view is not None and isinstance(value, bytes | int) and not _is_long(value):
-        page = view.layout(_text(value))
+    if size is not None and page is not None:
+        elements = [] if kind in types_with("whole") else [row[:_CELLS_MAX] for row in page.rows[:PAGE_ROWS]]
+    if page is None:
+        page = _page_of_value(VIEWS.get(kind), value)
     values = [] if value is None else value if isinstance(value, list) else [value]
     # A partial preview or a count proves nothing, so the newest write stands in for the elements.
     is_partial = size > len(elements or ()) if size is not None else kind in types_with("tallied")
@@ -107,6 +92,34 @@ async def key_report(
         "expires_at_ms": why["expires_at_ms"],
         "fingerprint": await _fingerprint([kind, values, size, content]),
     }
+
+
+async def _preview(
+    store: Store, why: Mapping[str, Any], rights: Sequence[str], run: Run
+) -> tuple[int | None, Any, Page | None]:
+    """A key's number of elements or its whole value, and its first page unless the value is short."""
+    kind, key = why["type"], why["key"]
+    form, view = BY_KIND.get(kind), VIEWS.get(kind)
+    size, value = None, why.get("value")
+    if form is not None and "value" not in why:
+        size = why["substates"][kind][KINDS[KIND_NUMBERS[kind]].unit]
+    with suppress(ConfigError):  # the key may change its type between these reads
+        if form is not None and kind in types_with("summary"):  # which counts as an element
+            size = await run([form.size_command, key])
+        if view is not None and kind in rights:
+            if form is not None and kind in types_with("whole") and size is not None and size <= _WHOLE_VALUES_MAX:
+                size, value = None, await run([key if word is None else word for word in form.whole])
+            if _is_long(value) or not isinstance(value, bytes | list):
+                return size, value, await view.page(_reader(store, key, view, rights, run), b"")
+    return size, value, None
+
+
+def _page_of_value(view: View | None, value: object) -> Page | None:
+    if isinstance(value, dict):
+        return Page(facts=[(str(name), _text(each)) for name, each in value.items()])
+    if view is not None and isinstance(value, bytes | int) and not _is_long(value):
+        return view.layout(_text(value))
+    return None
 
 
 def _is_long(value: object) -> bool:

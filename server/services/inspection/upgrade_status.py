@@ -26,7 +26,7 @@ class NodeVersion(msgspec.Struct, frozen=True):
 
 
 class UpgradeStatus(msgspec.Struct, frozen=True):
-    """`cluster_version` is the lowest that a node reports, and `release` the newest that one runs.
+    """The state of an upgrade. `cluster_version` is the lowest that a node reports, `release` the newest that runs.
 
     `obstacles` prevent finalizing. `notice` gives the state and the next step, and is empty once `finalized`.
     """

@@ -51,7 +51,7 @@ class Piece:
 
 @dataclass
 class Stratum:
-    """`size` is that of all its keys, and `pieces` a uniform sample of about `STRATUM_BYTES`."""
+    """The keys of one type and size class: their total `size`, and `pieces`, a sample of about `STRATUM_BYTES`."""
 
     size: float = 0.0
     pieces: list[Piece] = field(default_factory=list)

@@ -13,7 +13,7 @@ _STATES: Final = {"healthy": "green", "degraded": "yellow", "recovering": "yello
 
 
 class _Panel(NamedTuple):
-    """`queries` are by legend. In them `{}` selects the chosen nodes, and `[]` is the interval of a rate.
+    """One panel. `queries` are by legend. In them `{}` selects the chosen nodes, and `[]` is the interval of a rate.
 
     A panel with `red_from` shows one number, which is red from that value on.
     """

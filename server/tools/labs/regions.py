@@ -31,7 +31,7 @@ _SILENT: Final = logging.NullHandler()
 
 
 class LabRegions:
-    """See the module. `port_of` gives the HTTP port of a node of a region that answers, if there is one."""
+    """The state of a lab's regions. `port_of` gives the HTTP port of a region's node that answers, if there is one."""
 
     def __init__(self, regions: Sequence[str], port_of: Callable[[str], int | None]) -> None:
         logging.getLogger("everwrite.dns").addHandler(_SILENT)

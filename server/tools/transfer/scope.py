@@ -19,7 +19,7 @@ SLOTS: Final = 16384
 
 
 class Scope(NamedTuple):
-    """`slots`: those of one shard of Redis Cluster. `coverage`: that of an Everwrite region. None restricts nothing."""
+    """The keys of a source: the `slots` of a Cluster shard, or a region's `coverage`. None restricts nothing."""
 
     slots: frozenset[int] | None = None
     coverage: Coverage | None = None

@@ -22,7 +22,7 @@ NO_FIELD_TTLS: Final = "its fields are copied without their TTLs, which need Red
 
 
 class HashForm(Form[Hash]):
-    """With the TTLs of its fields."""
+    """Converts a hash, with the TTLs of its fields."""
 
     name, kinds, holder, whole, size_command = b"hash", ("map",), Hash, (b"HGETALL", None), b"HLEN"
     page_commands = (b"HSCAN", None, b"0"), (b"HPEXPIRETIME", None, b"FIELDS", b"1", b"")

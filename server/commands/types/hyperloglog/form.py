@@ -28,7 +28,7 @@ _CHANGED: Final = re.compile(rb"[^\0](?:\0{0,48}[^\0])*")
 
 
 class SketchForm(StringForm):
-    """As a value, it has the form of a string."""
+    """Converts a HyperLogLog, whose value in Redis is a string."""
 
     kinds, compares_copies = ("hyperloglog",), True
     page_commands = ()

@@ -19,7 +19,7 @@ from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader, o
 
 
 class ListForm(Form[List]):
-    """From head to tail."""
+    """Converts a list, from head to tail."""
 
     name, kinds, holder, whole, size_command = b"list", ("sequence",), List, (b"LRANGE", None, b"0", b"-1"), b"LLEN"
     page_commands = (b"LRANGE", None, b"0", b"0"), (b"LLEN", None)

@@ -17,7 +17,7 @@ from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader
 
 
 class SetForm(Form[Set]):
-    """In no order."""
+    """Converts a set, in no order."""
 
     name, kinds, holder, whole, size_command = b"set", ("set",), Set, (b"SMEMBERS", None), b"SCARD"
     page_commands = ((b"SSCAN", None, b"0"),)

@@ -41,7 +41,7 @@ _REPEATED_ID: Final = "regions have added entries with the same ID, which Redis'
 
 
 class StreamForm(Form[Stream]):
-    """With its consumer groups."""
+    """Converts a stream, with its consumer groups."""
 
     name, kinds, holder, size_command = b"stream", ("stream",), Stream, b"XLEN"
     whole = b"XINFO", b"STREAM", None, b"FULL", b"COUNT", b"0"

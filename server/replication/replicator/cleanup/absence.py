@@ -25,7 +25,7 @@ __all__ = ["Absence", "Unseen"]
 
 
 class Unseen(NamedTuple):
-    """`bound` holds for the keys that were created after the timestamp `created_after`."""
+    """An expiry `bound` for the keys created after the timestamp `created_after`, which absent nodes have not seen."""
 
     bound: ExpiryBound
     created_after: int

@@ -74,13 +74,13 @@ def _lower(vector: Mapping[int, int], limit: Mapping[int, int]) -> dict[int, int
 
 
 class _Rings(msgspec.Struct):
-    """Of a report, without its vectors."""
+    """The part of a report that names the rings."""
 
     rings: dict[str, int] = {}
 
 
 class Collection:
-    """See the module. It looks every `interval` seconds, and does nothing for a node without a database of its own."""
+    """Raises the horizon, at most every `interval` seconds. It does nothing at a node without a database."""
 
     def __init__(
         self, store: Database, membership: Membership, peers: PeerTable, interval: float, resyncs: SavedResyncs

@@ -15,9 +15,10 @@ __all__ = ["RetiredOrigins"]
 
 
 class RetiredOrigins:
-    """Retires the stable positions that a later incarnation has reported, once that report is stable too.
+    """Finds the earlier incarnations that tokens and reports may leave out.
 
-    Tokens include the horizon, so they cover such an anchor without waiting for anything new.
+    Their stable positions are retired once a later incarnation has reported them, and that report, the *anchor*, is
+    stable too. Tokens include the horizon, so they cover the anchor without waiting for anything new.
     """
 
     def __init__(self, store: Database) -> None:

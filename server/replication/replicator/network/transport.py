@@ -1,10 +1,10 @@
 """The trio shell of replication: dials, accepts and TLS handshakes. pump.pyx moves the bytes, replication.py decides.
 
 Invariants:
-- Nothing that a connection does ends the node: each one's errors end that connection.
+- An error of a connection ends only that connection, never the node.
 - No peer reaches the replicator before its certificate was verified and names it.
-- Each connection buffers a bounded amount: while its outbox is full nothing is read from it, and what is
-  sent unasked is bounded by the replicator's window.
+- Each connection buffers a bounded amount: while its outbox is full nothing is read from it, and the log
+  stream is bounded by the replicator's window.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Transport:
         self._on_resolve = on_resolve
         self._connections = pump.connections
         self._dials: dict[int, trio.CancelScope] = {}
-        self._monitoring: dict[int, trio.CancelScope] = {}  # by the connection that each one lasts as long as
+        self._monitoring: dict[int, trio.CancelScope] = {}  # monitor connections, by the link with which each ends
         self._tunnelled: set[int] = set()  # connections whose peers have no address to monitor
         self._handshakes = ConnectionLimit("TLS handshakes on the peer port", HANDSHAKES_MAX, on_overuse)
         self._counters: Counter[str] = Counter()
@@ -173,7 +173,7 @@ class Transport:
         return done
 
     def wait(self, timestamp: int, count: int, seconds: float | None) -> int:
-        """Start to wait until `count` other regions hold this node's updates up to `timestamp`; the token.
+        """Start to wait until `count` other regions hold this node's updates up to `timestamp`. Returns a token.
 
         `on_resolve` may be called before this returns, but not before the loop runs again.
         """
@@ -183,8 +183,7 @@ class Transport:
         return token
 
     def ask(self, question: bytes, answers: int, seconds: float, replicas: tuple[str, ...] | None = None) -> int:
-        """Ask `answers` other replicas of the region, of those named if any are, what they know more of some keys;
-        the token.
+        """Start a quorum read of `answers` other replicas, among `replicas` if given. Returns a token.
 
         An `Answered` follows within `seconds`, but not before the loop runs again; see `Replicator.ask`.
         """
@@ -193,7 +192,7 @@ class Transport:
         nursery = self._nursery
         assert nursery is not None, "run comes first"
         for effect in effects:
-            # Who asks doesn't have its token yet.
+            # Deferred, because the caller does not have its token yet.
             if isinstance(effect, Answered):
                 spawn(nursery, self._later, partial(self.perform, [effect]))
         self.perform([effect for effect in effects if not isinstance(effect, Answered)])
@@ -206,13 +205,13 @@ class Transport:
         return request
 
     def repair(self, *, dry_run: bool, thorough: bool) -> bool:
-        """Compare what this node holds with all others now; see `Repairs.start`."""
+        """Start a repair of this node's partitions; see `Repairs.start`."""
         begun = self.replicator.filling.repair(dry_run=dry_run, thorough=thorough)
         self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
 
     def catch_up(self) -> bool:
-        """Have this node get what others have; see `Filling.catch_up`."""
+        """Start the comparisons of a recovering region; see `Filling.catch_up`."""
         begun = self.replicator.filling.catch_up()
         self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
@@ -240,15 +239,15 @@ class Transport:
         self.perform(self.replicator.part_changed(trio.current_time()))
 
     def use_certificates(self, server_context: ssl.SSLContext, client_context: ssl.SSLContext) -> None:
-        """Begin connections with these from now on; those that are there stay."""
+        """Use these contexts for new connections. Open connections stay."""
         self._server_context, self._client_context = server_context, client_context
 
     def tell_written(self, node: str, keys: bytes) -> None:
-        """Tell a node that caches of keys that were written through this one."""
+        """Tell a node with a cache which keys were written through this node."""
         self.perform(self.replicator.watching.tell(node, keys))
 
     def refuse(self, connection: int, reason: str) -> None:
-        """End a connection whose node has answered with what is no answer."""
+        """Close a connection whose peer has sent a malformed answer."""
         self.perform(self.replicator.forwards.refuse(connection, reason))
 
     def unsent(self, connection: int) -> int:
@@ -261,7 +260,7 @@ class Transport:
         return sum(map(self.unsent, self._connections))
 
     async def stop(self, seconds: float) -> None:
-        """Give connected peers up to `seconds` to take what they lack, then say goodbye and close."""
+        """Give connected peers up to `seconds` to acknowledge the log, then send `Goodbye` and close."""
         if not self.replicator.drained():
             self.pump.on_received = self._check_drained
             with trio.move_on_after(seconds):
@@ -313,7 +312,7 @@ class Transport:
                 elif (scope := self._dials.get(number)) is not None:
                     scope.cancel()
             case Resolve(token, regions):
-                # Not at once: who waits may not have its token yet.
+                # Deferred, because the caller of `wait` may not have its token yet.
                 spawn(nursery, self._later, partial(self._on_resolve, token, regions))
             case Save():
                 spawn(nursery, self._save, effect)
@@ -490,7 +489,7 @@ class Transport:
         except (*CONNECTION_ERRORS, trio.TooSlowError) as error:
             reasons.append(_reason(error))
         except Exception:
-            # A defect, reached by what a peer sent: it must not be a way to end the node.
+            # A peer's message has triggered a bug, which must not let that peer stop the node.
             self._counters["internal_errors"] += 1
             logger.exception("internal: connection %d failed and was closed [event=internal]", connection.number)
             reasons.append("an internal error of this node; its log says more")
@@ -503,7 +502,7 @@ def _failure(tunnelled: TunnelConnection | None) -> str:
 
 
 def _reason(error: BaseException) -> str:
-    """What to tell people of an error: trio wraps the one that says something."""
+    """The text of an error for the log. Trio wraps the informative one."""
     if isinstance(error, trio.TooSlowError):
         return "too slow"
     cause = error.__cause__

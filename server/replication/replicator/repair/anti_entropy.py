@@ -21,7 +21,7 @@ __all__ = ["Comparisons"]
 
 
 class Comparisons:
-    """See the module. `filled`: what this node has in full, kept up to date by whoever owns it.
+    """Schedules anti-entropy. `filled` has the partitions that this node has in full; its owner keeps it current.
 
     Invariant: what is due with a node of the region is held by both of them.
     """

@@ -59,7 +59,7 @@ def filled_partitions(store: Database) -> bytes:
 
 
 class Filling:
-    """See the module. `region` is told whether this node counts for quorums, `reporter` whether it may report."""
+    """Tracks this node's fills. It tells `region` whether the node counts for quorums, `reporter` if it may report."""
 
     def __init__(
         self,

@@ -33,7 +33,7 @@ PURGE_KEYS: Final = 1000
 
 
 class HandOff:
-    """See the module. `patience`: seconds for which those are waited for who hold a partition now and are away."""
+    """Hands off lost partitions. It waits `patience` seconds for new replicas that are down."""
 
     def __init__(self, store: Database, membership: Membership, reporter: Reporter, patience: float) -> None:
         self.handed_off = 0

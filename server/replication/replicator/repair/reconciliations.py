@@ -107,7 +107,7 @@ class _Waiting:
 
 
 class Reconciliations:
-    """See the module.
+    """The running reconciliations of a node.
 
     A node without a database cannot reconcile. `guard` runs an action whose errors end a link. `done` gets the result
     of a reconciliation, or None if it was not finished.

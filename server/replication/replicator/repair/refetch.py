@@ -33,7 +33,7 @@ LOG_TOO_SHORT = "this node's log does not bridge the difference between the two 
 _TOO_LARGE = "the state of a key is too large"
 _MALFORMED = "it has sent a malformed state"
 _FIRST_USER_KEY = b"\x02"
-SUSPENDED_SECONDS_MAX = 30.0
+SUSPENDED_SECONDS_MAX = 30.0  # how long a source keeps its view for a peer that has lost its connection
 
 
 def held_leaves(ring: Ring | None, node: str) -> int:
@@ -104,7 +104,7 @@ class _Transfer:
     answers: Iterator[Refetched] | None = None
     last: Refetched | None = None  # the answer to `request`
     connection: int = -1
-    expires_at: float = math.inf  # once that is lost
+    expires_at: float = math.inf  # finite once `connection` is lost
 
     def continues(self, request: Refetch) -> bool:
         """Whether a request repeats the last one, or asks for its next answer."""

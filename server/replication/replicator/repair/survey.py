@@ -34,7 +34,7 @@ __all__ = ["Survey"]
 
 
 class Survey:
-    """See the module.
+    """Compares this node with all replicas after its fills.
 
     `patched`: whether something was filled since the last survey. `claims`: once everybody was asked, what may be taken
     for applied. `patience`: seconds for which logs may yet bring what others have more. `entry_watchers` are called

@@ -1,8 +1,7 @@
-"""The topology at work: what a node follows and sends, given its peers and how they are.
+"""Decides which peers this node follows, and which logs each of its links carries. Sans-I/O.
 
-Sans-I/O; the replication machine drives it. In a mesh a node that is alone in its region follows every peer and sends
-its own updates, and to each peer what that one has lost. So does, apart from what others have lost, each node of a
-region whose keys are spread over its nodes; there a gateway passes on what it receives (relays.py).
+In an unsharded region one node, the *gateway*, follows each remote node and passes its log on. A node that is alone in
+its region, or in a sharded one, follows every peer and sends its own log; relays.py has the relays of the latter.
 """
 
 from __future__ import annotations
@@ -36,10 +35,10 @@ from everwrite.util.backoff import Backoff
 
 __all__ = ["STANDBY", "Gateways"]
 
-# How far behind a region's log this one may be to pass that on.
+# A node that lags this much behind another region's log does not offer to pass it on, and marks its name with BEHIND.
 PASSED_SECONDS: Final = 3.0
 BEHIND: Final = "!"
-# How often this node looks into its log for who is who, and who was expelled.
+# How often the names of origins and the expulsions are read from the store.
 NAMES_INTERVAL: Final = 0.2
 # A new view rearranges every link. With many peers, changes are gathered for so long. The time doubles while they keep
 # coming (flap damping): under overload, rerouting would otherwise cause the lag that causes more rerouting.
@@ -50,7 +49,7 @@ _NOBODY: Final[frozenset[str]] = frozenset()
 
 
 class Gateways:
-    """See the module. What is alive is told by `region`, what the nodes hold by `membership`."""
+    """Chooses the logs that this node follows and sends. `region` knows the live nodes, `membership` the rings."""
 
     def __init__(
         self,
@@ -63,78 +62,76 @@ class Gateways:
         rests: Rests,
         topology: Topology = MESH,
     ) -> None:
-        self._topology = self._configured = topology
-        self._passes_on = topology.passes_on
-        self._membership = membership
-        self._whole_by: tuple[Ring | None, bool] = None, False
-        # The ring, what is leaving, and the partitions of which the keys are here, then; None: all of them.
-        self._kept_by: tuple[Ring | None, frozenset[int], frozenset[int] | None] = None, frozenset(), None
-        self._store = store
+        self._store, self._peers, self._reporter, self._region = store, peers, reporter, region
+        self._membership, self._rests = membership, rests
         self._own = Place(identity.region, identity.node)
-        self._peers = peers
-        self._arranged = 0
-        self._unmet: frozenset[tuple[str, str]] = frozenset()
-        self._reporter = reporter
-        self._region = region
-        self.graph = LinkGraph()  # takes effect with the next `look` that is stirred
-        self._named: frozenset[int] = frozenset()
-        self._names: dict[int, Place] = {}
+        self._topology = self._configured = topology
+        self._passes_on = topology.passes_on  # changes pass through hubs
+        self.graph = LinkGraph()  # the lost links; takes effect with the next `look` that is stirred
+        # Cache of `whole`: the ring, and the result for it.
+        self._whole_cache: tuple[Ring | None, bool] = None, False
+        # The ring, the partitions being handed off, and under these the partitions whose keys are here (None: all).
+        self._kept: tuple[Ring | None, frozenset[int], frozenset[int] | None] = None, frozenset(), None
+        # The live nodes and the paths from which the links were last arranged, and the inputs of its `places`.
         self._view = TopologyView(self._own, store.store_id, frozenset({self._own.node}), {}, self.whole)
-        # The region from which changes have come last, and the applied vector as of the last look.
-        self._brings: str | None = None
-        self._positions: dict[int, int] = {}
-        self._committed: Mapping[int, int] = {}
-        self._brought: frozenset[int] = frozenset()
-        # The regions that this node reaches itself, and those to which its region can pass changes on.
-        self._told_reach: tuple[tuple[str, ...], tuple[str, ...]] = (), ()
-        # The stores that were expelled, and whether that is yet to be acted on.
-        self._expelled = expelled_stores(store)
-        self._expels = bool(self._expelled)
-        # Those that nobody writes with any more, for other reasons, and whether links are yet to be arranged by that.
-        self._over: frozenset[int] = frozenset()
-        self._ends = False
-        self._read_at = float("-inf")
+        self._place_inputs: tuple[object, ...] = ()
+        # In a sharded region, the live data nodes. Each can relay a log, also for partitions that it lacks.
+        self._relay_nodes: frozenset[str] = frozenset()
+        # `PeerTable.arranged`, `Membership.unmet` and `Region.complete` at the last `look`, to notice their changes.
+        self._peers_version = 0
+        self._unmet: frozenset[tuple[str, str]] = frozenset()
         self._was_complete: bool | None = None
-        # Of nodes that may not hold everything those that can relay to each other: they needn't have what they pass on.
-        self._there: frozenset[str] = frozenset()
-        # What the view's places were made of, and what followed from it for links, by the origins that there were.
-        self._made_of: tuple[object, ...] = ()
-        # The links with the logs of other regions, by region, those of them that are far behind, and `_look_at_links`.
-        self._far: list[tuple[str, Receiver]] = []
-        self._late: list[str] = []
-        self.lagging = False  # one of them may become or cease to be far behind within a second
-        self._linked: set[str] = set()
-        self._rests = rests
-        self._flaps, self._paced_until = 0, -math.inf
-        self._news = False  # a heartbeat has told something new, or the log may have
-        self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
-        # The results of `_partitions` under the current `_kept_by`, by region, node and wanted partitions.
+        self._must_rearrange = False  # the next `look` has all links arranged anew
+        self._has_news = False  # a heartbeat or the log may have changed the view
+        self._flaps, self._paced_until = 0, -math.inf  # see PACE
+        # Kept by `read_names`: each store's node, the origins that this covers, and the time of the next reading.
+        self._names: dict[int, Place] = {}
+        self._named_origins: frozenset[int] = frozenset()
+        self._next_read_at = -math.inf
+        # Stores that no longer write. `look` leaves out the regions of expelled ones while `_has_new_expulsions`.
+        self._expelled = expelled_stores(store)
+        self._has_new_expulsions = bool(self._expelled)
+        self._retired: frozenset[int] = frozenset()
+        # With hubs: the stores whose updates reach this node first in its region, so that it has to pass them on. They
+        # follow from the region of the last batch, and from how that batch has changed the applied vector.
+        self._brought: frozenset[int] = frozenset()
+        self._source_region: str | None = None
+        self._last_applied: dict[int, int] = {}
+        self._committed: Mapping[int, int] = {}  # the last argument of `committed`
+        # With hubs: the links from other regions, the regions that lag by PASSED_SECONDS, and all with their marks.
+        self._remote_links: list[tuple[str, Receiver]] = []
+        self._late_regions: list[str] = []
+        self._linked_regions: set[str] = set()
+        self.lagging = False  # a region may cross that threshold within a second
+        self._told_reach: tuple[tuple[str, ...], tuple[str, ...]] = (), ()  # `reaches`: to this region, and to others
+        # Caches: of `_carried` under `_view`, as (peer's store, origins, result), and of `_partitions` under `_kept`.
+        self._carried_cache: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
         self._sent_partitions: dict[tuple[str, str, bytes], bytes] = {}
         self.residency = membership.residency
         self.residency.followers.append(self._rearrange)
 
     def _rearrange(self) -> None:
-        self._ends = True
+        self._must_rearrange = True
 
     @property
     def anywhere(self) -> bool:
-        """Whether changes may come by way of others than their authors: then positions that change so are told, too."""
+        """Whether changes may arrive through other nodes than their authors, which then need acknowledgements too."""
         return self._passes_on or len(self._peers) > 1 or any(peer.region == self._own.region for peer in self._peers)
 
     @property
-    def _several(self) -> bool:
-        """Whether others may stand in for this node, as far as it can be known: in its region, or hubs elsewhere."""
+    def _has_stand_ins(self) -> bool:
+        """Whether a neighbour or a hub may carry logs in place of this node."""
         ring = self._membership.ring
         return self._passes_on or ring is None or len(ring.nodes) > 1
 
     @property
     def whole(self) -> bool:
-        """Whether each node of the region holds everything, and this one does, with nothing yet to be filled."""
+        """Whether every data node of the region has all keys, this node is one of them, and no partition moves."""
         ring = self._membership.ring
-        if ring is not self._whole_by[0]:
+        if ring is not self._whole_cache[0]:
             settled = ring is not None and not ring.sharded and not ring.moving()
-            self._whole_by = ring, settled and not self._stores_nothing
-        return self._whole_by[1]
+            self._whole_cache = ring, settled and not self._stores_nothing
+        return self._whole_cache[1]
 
     @property
     def passes_on(self) -> bool:
@@ -151,17 +148,17 @@ class Gateways:
         return near and self.whole and not self._membership.anywhere_sharded
 
     def look(self, now: float, *, stirred: bool) -> bool:
-        """Look who is there; True when it isn't as it was the last time.
+        """Update the view of the live nodes and paths. Returns whether the links have to be arranged anew.
 
         `stirred`: something may have happened to a link since.
         """
-        if self._expels:
-            self._expels = False
+        if self._has_new_expulsions:
+            self._has_new_expulsions = False
             for region in regions_out(self._expelled, self._stores()) - {self._own.region}:
                 self._membership.leave_out(region)
         ring, leaving = self._membership.ring, self._membership.leaving
-        anew, self._arranged = self._ends or self._peers.arranged != self._arranged, self._peers.arranged
-        self._ends = False
+        anew = self._must_rearrange or self._peers.arranged != self._peers_version
+        self._must_rearrange, self._peers_version = False, self._peers.arranged
         anew |= self._membership.unmet != self._unmet
         topology = self._membership.topology or self._configured
         if self.residency.active:
@@ -169,20 +166,20 @@ class Gateways:
         if topology is not self._topology and topology != self._topology:
             # Others may do so a little earlier or later: see region_paths.py.
             self._topology, self._passes_on = topology, topology.passes_on
-            self._made_of, self._told_reach, self.lagging, anew = (), ((), ()), False, True
+            self._place_inputs, self._told_reach, self.lagging, anew = (), ((), ()), False, True
         self._unmet = self._membership.unmet
-        if self._kept_by[0] is not ring or self._kept_by[1] != leaving:
+        if self._kept[0] is not ring or self._kept[1] != leaving:
             anew = True
             held = self._membership.holdings()
             self._sent_partitions.clear()
-            self._kept_by = ring, leaving, None if ring is None or len(held) == ring.partitions else held | leaving
+            self._kept = ring, leaving, None if ring is None or len(held) == ring.partitions else held | leaving
         # A node that has caught up may relay from then on.
-        stirred |= anew or self._news or self._region.complete is not self._was_complete
-        self._news = False
-        if not self._several or not (stirred or self._passes_on):
+        stirred |= anew or self._has_news or self._region.complete is not self._was_complete
+        self._has_news = False
+        if not self._has_stand_ins or not (stirred or self._passes_on):
             return anew
         if now < self._paced_until and not anew:
-            self._news = (self._passes_on and self._note_brought() != self._view.brought) or stirred
+            self._has_news = (self._passes_on and self._note_brought() != self._view.brought) or stirred
             return False
         brought = self._view.brought
         if self._passes_on:
@@ -198,40 +195,40 @@ class Gateways:
 
     def next_time(self) -> float | None:
         """When a `look` that was put off is due; None if there is none."""
-        return self._paced_until if self._news and self._paced_until > -math.inf else None
+        return self._paced_until if self._has_news and self._paced_until > -math.inf else None
 
     def _renew_view(self, brought: frozenset[int]) -> bool:
-        """Whether it is another one."""
+        """Rebuild the view. Returns whether it has changed."""
         ring = self._membership.ring
         self._was_complete = self._region.complete
         # Suspected ones included: to take over from a node that is slow for a second costs more than to wait.
         alive = self._region.others_connected()
-        # One that has yet to catch up would relay late; but while nobody else is there, late is better than never.
+        # A node that is catching up would relay late, so it is a gateway only while it has no live neighbour.
         if self._region.complete or not alive:
             alive |= {self._own.node}
         holders = ring.data_nodes() if ring is not None and not self.whole and not self._stores_nothing else ()
-        there = frozenset(self._membership.heard().intersection(holders)) if holders else _NOBODY
+        relay_nodes = frozenset(self._membership.heard().intersection(holders)) if holders else _NOBODY
         before, places = self._view, self._view.places
-        made_of = self._names, [(peer.region, peer.node, peer.origin) for peer in self._peers]
-        if made_of != self._made_of:
-            self._made_of, places = made_of, {**self._names, **self._told(), before.own_store: self._own}
+        inputs = self._names, [(peer.region, peer.node, peer.origin) for peer in self._peers]
+        if inputs != self._place_inputs:
+            self._place_inputs, places = inputs, {**self._names, **self._told(), before.own_store: self._own}
         paths = self._paths()
         view = TopologyView(self._own, before.own_store, alive, places, self.whole, paths, brought, self.graph)
-        if view == before and there == self._there:
+        if view == before and relay_nodes == self._relay_nodes:
             return False
-        self._view, self._there = view, there
-        self._shares.clear()
+        self._view, self._relay_nodes = view, relay_nodes
+        self._carried_cache.clear()
         return True
 
     # -- between regions --------------------------------------------------------------------------
 
     def handle(self, _now: float, link: Receiver | Sender, message: Message) -> bool:
-        """Note whom others reach, and over which links changes come. It is for the links to take the message."""
+        """Note the regions that a peer reaches, and the source of changes. It never consumes the message."""
         if isinstance(message, Heartbeat):
             if message.reaches is not None:
                 before, link.session.reaches = link.session.reaches, frozenset(message.reaches)
-                self._news |= link.session.reaches != before
-            self._news |= isinstance(link, Receiver) and link.complete != message.complete
+                self._has_news |= link.session.reaches != before
+            self._has_news |= isinstance(link, Receiver) and link.complete != message.complete
         elif isinstance(message, (Batch, KeyState)):
             self.note_source(link)
         return False
@@ -239,7 +236,7 @@ class Gateways:
     def note_source(self, link: Receiver | Sender) -> None:
         """The changes that are applied next come from this link."""
         if link.session.identity is not None:
-            self._brings = link.session.identity.region
+            self._source_region = link.session.identity.region
 
     def note_batch(self, link: Receiver) -> bool:
         """A batch of this link has been applied. Returns whether `look` has to follow."""
@@ -249,9 +246,9 @@ class Gateways:
     def _note_brought(self) -> frozenset[int]:
         """The stores whose updates this node is the first of its region to have."""
         brought, places = self._brought, self._view.places
-        before, self._positions = self._positions, self._store.applied_dict()
-        far = self._brings != self._own.region
-        for origin, _ in self._positions.items() ^ before.items():
+        before, self._last_applied = self._last_applied, self._store.applied_dict()
+        far = self._source_region != self._own.region
+        for origin, _ in self._last_applied.items() ^ before.items():
             if ((store := origin >> 16) in brought) == far:
                 continue
             # Neighbours send their own updates themselves.
@@ -261,20 +258,20 @@ class Gateways:
         return brought
 
     def reaches(self, link: Receiver | Sender) -> tuple[str, ...]:
-        """What a heartbeat says there of the regions that changes can be passed on to from here."""
+        """`Heartbeat.reaches` for a link: the regions to which this node can pass changes on."""
         near = link.session.identity is not None and link.session.identity.region == self._own.region
         return self._told_reach[0 if near else 1]
 
     def tells_anew(self) -> bool:
-        """Whether that isn't what it was the last time."""
+        """Update `reaches`. Returns whether it has changed, so that heartbeats are due."""
         before = self._told_reach
         if self._passes_on:
             there = self._view.paths.reach[self._own.region] if self.whole else ()
-            self._told_reach = tuple(sorted(self._linked)), tuple(sorted(there))
+            self._told_reach = tuple(sorted(self._linked_regions)), tuple(sorted(there))
         return self._told_reach != before
 
     def committed(self, positions: Mapping[int, int]) -> None:
-        """Tell those how far this node is whose changes have come by way of other regions."""
+        """Acknowledge to their authors the changes that have arrived through hubs."""
         for peer in self._peers if self._passes_on else ():
             link, origin = peer.receiver, peer.origin or 0
             if link is not None and positions.get(origin) != self._committed.get(origin):
@@ -299,20 +296,26 @@ class Gateways:
         return {region: hub for region in sorted(regions) if (hub := paths.first_hub(own, region))}
 
     def _look_at_links(self, stirred: bool) -> bool:
-        """Note the other regions whose logs this node receives, with BEHIND before those of which it is far behind
-        some; whether these may be others than before."""
+        """Note the regions whose logs this node receives, and which lag. Returns whether that may have changed."""
         if stirred:
             links = [(peer.region, peer.receiver) for peer in self._peers if peer.region != self._own.region]
-            self._far = [(name, link) for name, link in links if link is not None and link.session.hello is not None]
-        lags = [(region, lag) for region, link in self._far if (lag := link.lag_seconds()) >= PASSED_SECONDS - 1]
+            self._remote_links = [
+                (name, link) for name, link in links if link is not None and link.session.hello is not None
+            ]
+        lags = [
+            (region, lag) for region, link in self._remote_links if (lag := link.lag_seconds()) >= PASSED_SECONDS - 1
+        ]
         self.lagging, late = bool(lags), [region for region, lag in lags if lag >= PASSED_SECONDS]
-        if not stirred and late == self._late:
+        if not stirred and late == self._late_regions:
             return False
-        self._late, self._linked = late, {BEHIND + region if region in late else region for region, _ in self._far}
+        self._late_regions, self._linked_regions = (
+            late,
+            {BEHIND + region if region in late else region for region, _ in self._remote_links},
+        )
         return True
 
     def _paths(self) -> Paths:
-        """The ways between regions, as they are now: the same object as long as they are, which keeps what it found."""
+        """The current paths between regions. The object is reused while they are unchanged, since it caches them."""
         reach: dict[str, frozenset[str]] = {}
         if self._passes_on:
             own = self._own.region
@@ -320,34 +323,34 @@ class Gateways:
                 for link in (peer.receiver, peer.sender):
                     if link is not None:
                         reach[peer.region] = reach.get(peer.region, _NOBODY) | link.session.reaches
-            # What one node is behind with, the region can't pass on.
-            near = reach.get(own, _NOBODY) | self._linked
+            # The region cannot pass on a log in which any of its nodes lags.
+            near = reach.get(own, _NOBODY) | self._linked_regions
             reach[own] = frozenset([name for name in near if name[0] != BEHIND and BEHIND + name not in near])
         paths = self._view.paths
         return paths if paths.reach == reach and paths.topology is self._topology else Paths(self._topology, reach)
 
     def read_names(self, now: float) -> None:
-        """Take in what stores have told of themselves in their logs, and who was expelled, if it is time to."""
-        if now < self._read_at:
+        """Read the names of origins and the expulsions from the store, if that is due."""
+        if now < self._next_read_at:
             return
-        self._news = True
-        self._read_at = now + NAMES_INTERVAL * (5 if self._peers.many else 1)
+        self._has_news = True
+        self._next_read_at = now + NAMES_INTERVAL * (5 if self._peers.many else 1)
         expelled = expelled_stores(self._store)
         if expelled != self._expelled:
             # Acted on by `look`: then all links are arranged anew before this node reports by other rings.
-            self._expelled, self._expels = expelled, True
+            self._expelled, self._has_new_expulsions = expelled, True
         applied = self._store.applied
         origins = frozenset(applied)
-        if origins != self._named:
+        if origins != self._named_origins:
             names = origin_names(self._store)
             self._names = {origin >> 16: Place(*name) for origin, name in names.items()}
             # An origin's name is the first of its updates; one that still lacks it is looked for again.
-            self._named = origins & frozenset(names)
+            self._named_origins = origins & frozenset(names)
         linked = (peer for peer in self._peers if peer.receiver is not None or peer.sender is not None)
         there = {**_places(linked), self._store.store_id: self._own}
         over = stores_over({**self._names, **there}, there, applied, self._membership.rings())
-        if over != self._over:
-            self._over, self._ends = over, True
+        if over != self._retired:
+            self._retired, self._must_rearrange = over, True
 
     def _stores(self) -> list[tuple[str, int]]:
         """The region and newest store of each node that is known."""
@@ -367,7 +370,7 @@ class Gateways:
             return True
         if self._stores_nothing:
             return False
-        if not self._several or peer.node is None or (peer.region, peer.node) in self._unmet:
+        if not self._has_stand_ins or peer.node is None or (peer.region, peer.node) in self._unmet:
             return True
         return self._view.follows(Place(peer.region, peer.node)) or self._owes(peer)
 
@@ -381,12 +384,11 @@ class Gateways:
         ]
 
     def relay(self, peer: Peer) -> str | None:
-        """The node that takes the log of another region's node for all of this region, whose nodes hold some partitions
-        each; None where each takes it itself."""
-        if peer.region == self._own.region or peer.node is None or len(self._there) < 2:
+        """The node that relays a remote peer's log in this sharded region; None if each node gets it directly."""
+        if peer.region == self._own.region or peer.node is None or len(self._relay_nodes) < 2:
             return None
-        gateway = self._view.graph.gateway(Place(peer.region, peer.node), self._own.region, self._there)
-        # What this node has lost of its own log only the peer itself gives back.
+        gateway = self._view.graph.gateway(Place(peer.region, peer.node), self._own.region, self._relay_nodes)
+        # Only the peer itself can return the tail that this node has lost of its own log.
         return None if gateway != self._own.node and self._owes(peer) else gateway
 
     def selection(self, now: float, link: Sender) -> Selection:
@@ -401,35 +403,34 @@ class Gateways:
                 partitions = b"\xff"
         if link.route is not Route.RELAYING or not partitions:
             return Selection(carried, partitions, partitions)
-        # Never as if it held everything: what that means for a resync and for the horizon doesn't hold there.
-        kept = self._kept_by[2]
+        # Always a bitmap: without one, a resync would pass on claims and a horizon that do not hold for the receiver.
+        kept = self._kept[2]
         every = range(8 * len(partitions))
         return Selection(carried, partitions, bitmap_of(every if kept is None else kept, len(every)))
 
     def _carried(self, now: float, link: Sender, hello: Hello) -> frozenset[int]:
-        # Not what is durable: without durability `always` streams carry more than that, and it may never become so.
+        # The applied vector, not the durable one: without durability `always`, streams carry more than is durable.
         place, here = Place(hello.region, hello.node), self._store.applied_dict()
         stalled = [origin >> 16 for origin in link.stalls.look(now, link.acked, here)]
-        # What some have of the last updates of a store that is over nobody but they can tell the others.
-        if not self._several:
-            return self._over.union(self._expelled, stalled, (self._store.store_id, hello.store_id))
-        peer_store, found = hello.store_id, self._shares.get(place)
+        # Every node sends the logs of retired stores, since it may be the only one with their last updates.
+        if not self._has_stand_ins:
+            return self._retired.union(self._expelled, stalled, (self._store.store_id, hello.store_id))
+        peer_store, found = hello.store_id, self._carried_cache.get(place)
         if found is None or found[0] != peer_store or not found[1].issuperset(here):
             carried = self._view.carried(place, peer_store, {origin >> 16 for origin in here})
-            self._shares[place] = found = peer_store, frozenset(here), carried
-        if not (stalled or self._expelled or self._over):
+            self._carried_cache[place] = found = peer_store, frozenset(here), carried
+        if not (stalled or self._expelled or self._retired):
             return found[2]
         helped = [store for store in stalled if self._view.may_help(store)]
-        return found[2].union(helped, self._expelled, self._over if self.whole else ())
+        return found[2].union(helped, self._expelled, self._retired if self.whole else ())
 
     def _partitions(self, link: Sender, hello: Hello) -> bytes:
-        """Those that the peer wants, but to a node of the region no fewer than it has by this node's ring.
+        """The partitions that a link carries: `wanted`, without those that this node has handed off and purged.
 
-        Else a write that counts on it could pass it over before it has said that it wants the partition, and be taken
-        for acknowledged. What was handed off and purged here is passed over: what such changes build on is gone, and
-        who holds the partition has got them.
+        A neighbour also gets those that this node's ring gives it. Otherwise a write could skip that replica before it
+        has asked for the partition, and still count as acknowledged.
         """
-        if self._kept_by[0] is not self._membership.ring:
+        if self._kept[0] is not self._membership.ring:
             return self._find_partitions(link, hello)
         key = hello.region, hello.node, link.wanted
         if (found := self._sent_partitions.get(key)) is None:
@@ -439,7 +440,7 @@ class Gateways:
         return found
 
     def _find_partitions(self, link: Sender, hello: Hello) -> bytes:
-        kept = self._kept_by[2]
+        kept = self._kept[2]
         wanted = self.wanted(link, hello)
         if kept is None or self._membership.ring is None:
             return wanted
@@ -488,7 +489,7 @@ class Gateways:
 
 
 def _places(peers: Iterable[Peer]) -> dict[int, Place]:
-    """Where the stores of peers are, by what these have said."""
+    """The node of each peer's store, by its hello."""
     return {
         peer.origin >> 16: Place(peer.region, peer.node)
         for peer in peers

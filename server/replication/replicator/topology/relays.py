@@ -88,7 +88,7 @@ class _Glance(NamedTuple):
 
 
 class Relays:
-    """See the module. `gateways` says who relays, `region` is told when there is something to commit."""
+    """Relays remote logs in a sharded region. `gateways` chooses the relays, and `region` is told of work to commit."""
 
     def __init__(
         self,

@@ -30,7 +30,7 @@ class Rests:
         self._suspended: Collection[str] = set()  # regions
         self._least = 0  # the rest on all links in milliseconds; 0 unless nodes are overloaded
         self._ours: dict[int, int] = {}  # this node's last offer in milliseconds, by connection
-        self._theirs: dict[int, int] = {}  # the peer's
+        self._theirs: dict[int, int] = {}  # the peer's last offer, likewise
         self._reaches: dict[int, tuple[str, ...]] = {}  # the last `Heartbeat.reaches`, by connection
 
     def allow(self, nodes: Collection[tuple[str, str]], seconds: float, least: float) -> None:
@@ -92,8 +92,8 @@ class Rests:
 
     def link_lost(self, connection: int) -> None:
         """Forget a connection."""
-        for of in (self.agreed, self._ours, self._theirs, self._reaches):
-            of.pop(connection, None)
+        for by_connection in (self.agreed, self._ours, self._theirs, self._reaches):
+            by_connection.pop(connection, None)
 
     def _allowance(self, link: Receiver | Sender) -> int:
         identity = link.session.identity

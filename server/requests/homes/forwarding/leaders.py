@@ -11,21 +11,21 @@ from everwrite.server.requests.homes.forwarding.messages import Leader
 
 __all__ = ["HomeLeaders"]
 
-# As in routing/routes.pxd.
+# The first member number of a node in another region, as in routing/routes.pxd.
 FIRST_AWAY: Final = 64
 
 
 class HomeLeaders:
-    """What each region has last told. A node keeps its member number, and a wrong entry only costs a refusal."""
+    """The leaders that each region has last named. A node keeps its member number; a stale entry costs a refusal."""
 
     def __init__(self) -> None:
         self.by_region: dict[str, Sequence[Leader]] = {}
         self._members: dict[tuple[str, str], int] = {}  # by region and node
-        self._places: list[tuple[str, str]] = []
-        self._tables: dict[str, bytes] = {}
+        self._places: list[tuple[str, str]] = []  # the region and node of each member, from FIRST_AWAY on
+        self._tables: dict[str, bytes] = {}  # by region: the 16-bit member number of each partition's leader
 
     def learn(self, region: str, leaders: Sequence[Leader]) -> bool:
-        """Replace a region's leaders; none: they are unknown. Returns whether they are others."""
+        """Replace a region's leaders, by an empty list if they are unknown. Returns whether they have changed."""
         if list(leaders) == list(self.by_region.get(region, ())):
             return False
         members = [self._member(region, each.node) for each in leaders]

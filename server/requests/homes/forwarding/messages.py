@@ -16,7 +16,7 @@ __all__ = [
 
 
 class Origin(msgspec.Struct, array_like=True, frozen=True):
-    """What a home has to know of the client's region. The first three fields are those of release 0.6."""
+    """What a home has to know of the client's region. Only release 0.6 uses the first three fields."""
 
     contexts: dict[bytes, dict[int, int]] = {}
     after: dict[int, int] = {}
@@ -32,12 +32,12 @@ class Leader(msgspec.Struct, array_like=True, frozen=True):
     node: str
     origin: int
     tenure: int  # the start of its newest one; 0: the region has no leases, so its replies are not recorded
-    bits: int  # of the number of a partition
+    bits: int  # the region has 2 ** bits partitions
     partitions: bytes  # a bitmap
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True, tag_field="kind"):
-    """Any node of the home passes it on to `node`, unless that is empty."""
+    """A request to a home. Any node there passes it on to `node`, unless that is empty."""
 
     node: str
 
@@ -64,7 +64,7 @@ class Inquiry(Request, frozen=True, tag=3):
 
     attempt: int
     age: float  # seconds since it was sent, at most
-    from_records: bool  # its own result has been seen, and leaves commands in doubt
+    from_records: bool  # consult the recorded replies: the attempt's result has left commands in doubt
     # As in `Doubt`, with each command's partitions as a bitmap.
     request: int
     origin: int

@@ -20,7 +20,7 @@ BARRED: Final = b"-RESIDENCY the command uses keys that the client's region may 
 
 @dataclass(slots=True)
 class Trace:
-    """A trace, as in `Frontend.serve_forward`. `error` is the reply to the command that it has stopped."""
+    """A *trace*, which the reactor calls with each key that a command uses. `error` is the reply if it refuses one."""
 
     key_map: KeyMap
     foreign: Container[int]  # the instances that only the client's region may write
@@ -37,7 +37,7 @@ class Trace:
 
 
 def trace_for(origin: Origin, key_map: KeyMap, residency: Residency) -> Trace | None:
-    """None if the commands may use any key."""
+    """The trace for commands from the region that `origin` describes; None if they may use any key."""
     foreign = {*origin.selectable}.difference([0], origin.writable, map(key_map.view, key_map.ids))
     withheld = [*filter(None, map(residency.withheld, origin.regions))] if residency.active else []
     return Trace(key_map, foreign, withheld) if foreign or withheld else None

@@ -27,7 +27,7 @@ __all__ = ["RestoreRegistration"]
 
 
 class RestoreRegistration:
-    """Of `job`, at the node with the Redis address `redis`. `source` is the repository as the operator has named it."""
+    """Registers `job` at the Redis address `redis`. `source` is the repository as the operator has named it."""
 
     def __init__(
         self, redis: str, source: str, job: Restore, progress: Progress, warn: Callable[[str], None], *, tls: bool
