@@ -44,7 +44,7 @@ cdef inline int _longest(const Bucket* buckets, int count, Slice key) noexcept n
 
 @cython.final
 cdef class Buckets:
-    """`levels`: the level of the keys that begin with each prefix; with an empty one, of all others."""
+    """The consistency level of each key prefix. In `levels`, the empty prefix gives the default."""
 
     def __cinit__(self, levels):
         cdef Bucket* bucket

@@ -25,7 +25,7 @@ _SCOPES_FOLLOW = bytes(_DOT.size)
 
 @cython.final
 cdef class Horizon:
-    """`common` is the vector of the keys in no scope. `scopes` maps encoded, disjoint key filters to their vectors.
+    """The stable updates: a `common` vector, and in `scopes` one for each encoded, disjoint key filter.
 
     Supports `==`, `bool`, and `|`: the maximum for each key. Raises ValueError for a malformed filter or vector.
     """

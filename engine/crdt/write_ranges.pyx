@@ -15,7 +15,7 @@ from everwrite.util.status cimport Status
 
 @cython.final
 cdef class WriteRanges:
-    """`items`: (origin, after, upto, bitmap of 2 ** `bits` partitions). Raises ValueError for a wrong bitmap size."""
+    """A set of (origin, after, upto, bitmap of 2 ** `bits` partitions). Raises ValueError for a wrong bitmap size."""
 
     def __cinit__(self, items=(), int bits=0):
         cdef bytes bitmap

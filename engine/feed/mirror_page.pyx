@@ -29,7 +29,7 @@ cdef enum:
 
 @cython.final
 cdef class MirrorPage(Page):
-    """Takes the arguments of `Page`. An event's key has the number of its database as the first byte."""
+    """A `Page` for a live export. An event's key has the number of its database as the first byte."""
 
     def __cinit__(self):
         self.whole, self.updates, self.streams = set(), {}, {}

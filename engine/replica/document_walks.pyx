@@ -28,7 +28,7 @@ def read_lazily(Store store not None, bytes key not None, int64_t bytes_max):
 
 @cython.final
 cdef class _DocumentReader:
-    """As a context manager, it holds the store's lock with the key loaded."""
+    """Reads one document piece by piece. As a context manager, it holds the store's lock with the key loaded."""
 
     cdef JsonView view
     cdef int64_t bytes_max

@@ -52,6 +52,6 @@ cdef class MaxType(DataType):
 
 
 cdef class MinType(MaxType):
-    """`extreme_shown` tells the two apart."""
+    """The min register. It differs from the max register only in `extreme_shown`."""
 
     name, rule = "min", "min register: the smallest value that no delete has seen"

@@ -13,7 +13,7 @@ from everwrite.util.status cimport Status, check
 
 
 cdef class StringType(DataType):
-    """It lives in the head of its key, so the merge core and the fast path handle it themselves."""
+    """The string. It lives in the head of its key, so the merge core and the fast path handle it themselves."""
 
     name, traits, name_bytes = "string", "whole replaced", 0
 
@@ -37,7 +37,7 @@ cdef class StringType(DataType):
 
 
 cdef class BitsPart(DataType):
-    """See bit_writes.pxd."""
+    """The bit writes of a string; see bit_writes.pxd."""
 
     part_of, traits, value_bytes = KIND_STRING, "large", 16
 

@@ -13,7 +13,7 @@ import logging
 
 @cython.final
 cdef class KeyGate:
-    """`explain(key, may_forward)` gives the error text for a stored key that is `barred`.
+    """Refuses keys that this region may not store. `explain(key, may_forward)` words the error for a `barred` key.
 
     `explain_record(keys)` gives that for a recorded command, or None.
     """

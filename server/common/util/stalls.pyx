@@ -33,7 +33,7 @@ CAUSES = {
 
 
 class Stall(NamedTuple):
-    """`at_ms` is the Unix time of its end. `cause` is one of `CAUSES`, and `activity` says what the loop was doing."""
+    """One stall of the loop. `at_ms` is its end in Unix time, `cause` one of `CAUSES`, `activity` the loop's work."""
 
     at_ms: int
     duration_ms: int

@@ -47,7 +47,7 @@ cdef object replace = msgspec.structs.replace
 
 @cython.final
 cdef class Forwards:
-    """See the module. `links` are the node's connections by number, `region` is its own."""
+    """The requests in flight to other nodes. `links` are the node's connections by number, `region` is its own."""
 
     def __init__(self, region, peers, links, emit):
         self.sent = 0

@@ -80,7 +80,7 @@ cdef _space_batches(DataPath path):
 
 @cython.final
 cdef class DataPath:
-    """See the module. Times are seconds of any steady clock, and each event returns its effects."""
+    """Handles those events, and returns their effects. Times are seconds of any monotonic clock."""
 
     def __init__(self, store, region, dict peer_of not None):
         self.effects, self.links, self.committed = [], {}, {}

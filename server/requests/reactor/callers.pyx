@@ -106,7 +106,7 @@ def sole_caller(bytes caller not None, bytes node=b""):
 
 @cython.final
 cdef class Callers:
-    """`served` has the runs of each batch that this node runs for another or for Python, by its token."""
+    """Names each command's client. `served` has, by token, the runs of each batch of another node or of Python."""
 
     def __cinit__(self, Connections connections not None, ForwardQueue queue not None):
         self.connections, self.queue, self.served = connections, queue, {}

@@ -32,7 +32,7 @@ cdef inline int _form(int protocol, int level) noexcept nogil:
 
 @cython.final
 cdef class Caching:
-    """See caching.pxd. Nothing is cached before `begin`."""
+    """The reply cache of a node without data; see caching.pxd. Nothing is cached before `begin`."""
 
     def __cinit__(self):
         buffer_init(&self.written)

@@ -12,7 +12,8 @@ from everwrite.util.coding cimport buffer_free, buffer_init
 
 @cython.final
 cdef class CallFrame:
-    """`host` has the node's services for command handlers, as `StoreCall.host`; None: there are none."""
+    """The state of the running command. `host` has the node's services for handlers, as `StoreCall.host`, or is
+    None."""
 
     def __cinit__(self, Levels levels not None, host):
         buffer_init(&self.retry)

@@ -55,7 +55,7 @@ cdef class _Collector:
 
 @cython.final
 cdef class BatchSender:
-    """`carrier` is a `Transport`, `name_of` gives a member's name by its number.
+    """Sends batches and replies. `carrier` is a `Transport`, `name_of` gives a member's name by its number.
 
     `serving` says by token where replies go: to a `_Collector`, a callable of (replies, more, refused, wrote_at), or
     the request (connection, number) of another node. `forwarded` counts the commands that were sent, by node. `calls`

@@ -7,7 +7,7 @@ __all__ = ["Members"]
 
 @cython.final
 cdef class Members:
-    """`names` are the members by number, this node first. `local_write(awaited)` is `Transport.local_write`."""
+    """The region's nodes: `names` by number, this node first. `local_write(awaited)` is `Transport.local_write`."""
 
     cdef readonly tuple names
     cdef dict _numbers                  # of the other members, by name

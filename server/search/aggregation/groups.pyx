@@ -38,7 +38,7 @@ def merge_moments(one, other):
 
 @cython.final
 cdef class Groups:
-    """`states` has, by the values of the properties `names`, the state of each of the named `reducers`."""
+    """The groups so far. `states` has the state of each of the `reducers`, by the values of the properties `names`."""
 
     cdef readonly dict states
     cdef list names, aliases, reducers, lifts

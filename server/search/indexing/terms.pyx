@@ -149,7 +149,7 @@ cdef Py_ssize_t _count(
 
 @cython.final
 cdef class Terms:
-    """`stem(word)` groups the forms of a word; None: there is no stemming. `size_bytes` is an estimate.
+    """One field's index. `stem(word)` groups the forms of a word; None: no stemming. `size_bytes` is an estimate.
 
     Methods that take `docs` expect the ids of documents that have terms, as packed uint32. They stop after a bounded
     amount of work, and return how many documents they have handled.

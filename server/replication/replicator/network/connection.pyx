@@ -22,7 +22,7 @@ CONNECTION_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, OSError
 
 @cython.final
 cdef class PeerConnection:
-    """See the module.
+    """A TLS connection with a peer.
 
     `on_taken` is called now and then while the peer takes what had to wait for it. `reader` is the `Pump`.
     """
