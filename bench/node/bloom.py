@@ -23,7 +23,7 @@ import redis
 import everwrite
 from bench.harness import processes
 from bench.harness.processes import HOST, Server, cpu_seconds, peer_server, program
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 
 KEY = b"seen"
@@ -53,7 +53,7 @@ def batches(prefix: str, count: int) -> Iterator[list[bytes]]:
 
 
 def open_store(number: int) -> Database:
-    return everwrite.open("/data", "os", files=MemoryFiles(), store_id=number)
+    return open_database("/data", "os", files=MemoryFiles(), store_id=number)
 
 
 def drive(server: Server, command: str, pipeline: int, requests: int) -> tuple[float, float]:

@@ -23,9 +23,8 @@ from typing import Any, NamedTuple
 
 import redis
 
-import everwrite
 from bench.harness.processes import running_lab
-from everwrite import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings import stream_access
 from tests.cluster.processes import REGIONS, Lab
 from tests.reference.stream_groups import Stream
@@ -88,7 +87,7 @@ class Queue:
 
     def __init__(self, folder: Path, kind: Type, order: str, size: int) -> None:
         self.folder, self.kind, self.order, self.names = folder, kind, order, names_in(order)
-        self.db = everwrite.open(folder, "os")
+        self.db = open_database(folder, "os")
         self.live = deque(islice(self.names, size))
         for name in self.live:
             kind.add(self.db, name)
@@ -108,7 +107,7 @@ class Queue:
 
     def restart(self) -> None:
         self.db.close()
-        self.db = everwrite.open(self.folder, "os")
+        self.db = open_database(self.folder, "os")
 
 
 def seconds(operation: Callable[[], object], calls: int, clock: Callable[[], float] = time.thread_time) -> float:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import everwrite
+from everwrite.api.database import Database, open_database
 
 KEY = b"collection"
 CHUNK = 5_000
@@ -35,11 +35,11 @@ def name_of(number: int) -> bytes:
 class Case:
     """How a type is filled, and what is measured: each operation leaves the size as it was."""
 
-    fill: Callable[[everwrite.Database, range], None]
-    operations: Callable[[everwrite.Database, int, random.Random], dict[str, Operation]]
+    fill: Callable[[Database, range], None]
+    operations: Callable[[Database, int, random.Random], dict[str, Operation]]
 
 
-def set_operations(db: everwrite.Database, size: int, rng: random.Random) -> dict[str, Operation]:
+def set_operations(db: Database, size: int, rng: random.Random) -> dict[str, Operation]:
     members = db.set(KEY)
     return {
         "contains": lambda: name_of(rng.randrange(size)) in members,
@@ -47,7 +47,7 @@ def set_operations(db: everwrite.Database, size: int, rng: random.Random) -> dic
     }
 
 
-def map_operations(db: everwrite.Database, size: int, rng: random.Random) -> dict[str, Operation]:
+def map_operations(db: Database, size: int, rng: random.Random) -> dict[str, Operation]:
     fields = db.map(KEY)
     return {
         "get": lambda: fields.get(name_of(rng.randrange(size))),
@@ -56,7 +56,7 @@ def map_operations(db: everwrite.Database, size: int, rng: random.Random) -> dic
     }
 
 
-def sorted_set_operations(db: everwrite.Database, size: int, rng: random.Random) -> dict[str, Operation]:
+def sorted_set_operations(db: Database, size: int, rng: random.Random) -> dict[str, Operation]:
     members = db.sorted_set(KEY)
 
     def add_and_discard() -> None:
@@ -84,7 +84,7 @@ def sorted_set_operations(db: everwrite.Database, size: int, rng: random.Random)
     }
 
 
-def sequence_operations(db: everwrite.Database, size: int, rng: random.Random) -> dict[str, Operation]:
+def sequence_operations(db: Database, size: int, rng: random.Random) -> dict[str, Operation]:
     items = db.sequence(KEY)
     positions: list[bytes] = []
 
@@ -113,7 +113,7 @@ def sequence_operations(db: everwrite.Database, size: int, rng: random.Random) -
     }
 
 
-def fill_sorted_set(db: everwrite.Database, numbers: range) -> None:
+def fill_sorted_set(db: Database, numbers: range) -> None:
     db.sorted_set(KEY).update({name_of(number): float(number) for number in numbers})
 
 
@@ -147,7 +147,7 @@ def measure(kind: str, size: int, seconds: float, rounds: int) -> dict[str, floa
     case, rates = CASES[kind], {}
     folder = tempfile.mkdtemp(prefix="everwrite-bench-")
     try:
-        with everwrite.open(folder, "os") as db:
+        with open_database(folder, "os") as db:
             began = time.perf_counter()
             for start in range(0, size, CHUNK):
                 case.fill(db, range(start, min(start + CHUNK, size)))

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import trio
 
-import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.bindings.access import keep_system_resident
 from everwrite.bindings.expired_keys import may_expire_within
 from everwrite.bindings.freeing_steps import FreeingSteps
@@ -113,7 +113,7 @@ class Node:
     def __init__(
         self,
         config: NodeConfig,
-        store: everwrite.Database,
+        store: Database,
         lab: LabHost | None = None,
         load: Callable[[], NodeConfig] | None = None,
         healing: HealingRecord | None = None,
@@ -540,7 +540,7 @@ def _rollback_behind(error: BaseException) -> RolledBackError | None:
 
 
 @asynccontextmanager
-async def _opened(config: NodeConfig) -> AsyncIterator[everwrite.Database]:
+async def _opened(config: NodeConfig) -> AsyncIterator[Database]:
     store = await trio.to_thread.run_sync(lambda: _open(config))
     try:
         yield store
@@ -555,11 +555,11 @@ async def _opened(config: NodeConfig) -> AsyncIterator[everwrite.Database]:
         await trio.to_thread.run_sync(store.close)
 
 
-def _open(config: NodeConfig) -> everwrite.Database:
+def _open(config: NodeConfig) -> Database:
     load_version(RingFile(config.data, "features"))  # refuses a newer directory before anything in it changes
     Quarantine(config.data).resume()
     open_store = partial(
-        everwrite.open,
+        open_database,
         config.data,
         config.durability,
         max_clock_drift_ms=config.max_clock_drift_ms,

@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.errors import ConfigError, EverwriteError, PeerError, StorageError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
@@ -46,7 +46,7 @@ MESSAGE_CHARACTERS_MAX: Final = 1000
 class _Voting:
     """Serves the connections of data nodes."""
 
-    def __init__(self, config: NodeConfig, store: everwrite.Database) -> None:
+    def __init__(self, config: NodeConfig, store: Database) -> None:
         assert config.certs is not None, "a witness has certificates"
         self._config, self._store = config, store
         votes = RingFile(config.data, "config-votes")
@@ -108,7 +108,7 @@ async def run_witness(config: NodeConfig, *, task_status: trio.TaskStatus[None] 
     if RingFile(config.data, "ring").path.exists():
         raise ConfigError(f"{config.data} belongs to a data node; nothing was changed. Give the witness an empty one")
     with ExitStack() as opened:
-        store = everwrite.open(
+        store = open_database(
             config.data, "always", memtable_bytes=STORE_BYTES, block_cache_bytes=STORE_BYTES, log_keep_bytes=STORE_BYTES
         )
         opened.callback(store.close)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.placement.file import RingFile, decode_rings
 from everwrite.server.common.placement.ring import PARTITIONS, Ring, RingNode, initial_ring
 from tests.simulation.harness.engine_store import EngineStore
@@ -39,7 +39,7 @@ def check_stopped(regions: Mapping[str, Mapping[str, Path]], *, by_key: bool = T
             assert not ring.moving(), f"the ring of {region} is being changed"
             bits = ring.bits
             for name, folder in folders.items():
-                store = EngineStore(opened.enter_context(everwrite.open(folder)))
+                store = EngineStore(opened.enter_context(open_database(folder)))
                 held, partition_of = ring.holdings(name), store.database.placement.partition_of
                 for partition in held:
                     replicas.setdefault(partition, {})[name] = store

@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.server.common.settings.version import software_version
 from tests.cluster.contention import contending
 from tests.cluster.processes import HOST, Node, Region, add_witness, http_get
@@ -148,7 +148,7 @@ def check_linearizable(region: Region, seed: int) -> None:
         client.delete(*contention.calls)
 
 
-def stop_and_compare(regions: list[Region], *checks: Callable[[str, everwrite.Database], None]) -> int:
+def stop_and_compare(regions: list[Region], *checks: Callable[[str, Database], None]) -> int:
     """Check that all stores are intact and equal, and pass each to `checks`. Returns the number of keys."""
     nodes = [node for region in regions for node in region.nodes]
     check_replication(nodes, "end")
@@ -156,7 +156,7 @@ def stop_and_compare(regions: list[Region], *checks: Callable[[str, everwrite.Da
     stores = {name: path for region in regions for name, path in region.stop().items()}
     contents = {}
     for name, path in stores.items():
-        with everwrite.open(path) as db:
+        with open_database(path) as db:
             report = db.verify()
             assert report.ok, f"{name}: {report}"
             for check in checks:

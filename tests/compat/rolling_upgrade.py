@@ -21,7 +21,7 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.settings.version import software_version
 from tests.cluster.processes import Node, Region, http_get
 from tests.cluster.processes import everwrite as run_cli
@@ -195,7 +195,7 @@ def check_no_way_back(old: str, node: Node, peer: Node) -> None:
     refusal = f"{node.name} runs release {PREVIOUS_RELEASE}"
     eventually(lambda: refusal in peer.background.output()[logged:], seconds=TIMEOUT_SECONDS)
     node.end()
-    with everwrite.open(data) as db:
+    with open_database(data) as db:
         assert db.key_count() == 0, "a refused node has received keys"
     shutil.rmtree(data)
     kept.rename(data)

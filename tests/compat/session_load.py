@@ -9,7 +9,7 @@ from typing import Any
 
 import redis
 
-import everwrite
+from everwrite.api.database import Database
 from everwrite.crdt.database_keys import database_prefix
 from tests.cluster.processes import Node
 from tests.cluster.quorum_load import NOT_APPLIED, Client, NotApplied, Unknown
@@ -78,7 +78,7 @@ class SessionLoad:
         least, most = len(self.acknowledged), len(self.acknowledged) + self.indeterminate
         assert least <= int(value) <= most, f"{name}: the counter is {value!r}, expected {least} to {most}"
 
-    def check_store(self, name: str, db: everwrite.Database) -> None:
+    def check_store(self, name: str, db: Database) -> None:
         """Check that a store holds every acknowledged write, and no increment twice."""
         members = set(db.set(b"upgrade:set"))
         lost = [key for key in self.acknowledged if db.get(key) != key or key not in members]
@@ -146,7 +146,7 @@ class FeatureSessionLoad(SessionLoad):
         # A pipeline that failed halfway may have left the connection in database 1.
         return super()._call(client, node, ("SELECT", 0), *commands)[1:]
 
-    def check_store(self, name: str, db: everwrite.Database) -> None:
+    def check_store(self, name: str, db: Database) -> None:
         """Check that a store holds every acknowledged write, and no increment twice."""
         super().check_store(name, db)
         entries = {key.encode() for _, key in stream_entries(db, b"upgrade:stream").values()}

@@ -6,6 +6,7 @@ import zipfile
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from tests.golden.make import show
 from tests.golden.make_failed_purge import ARCHIVE
 
@@ -16,7 +17,7 @@ def test_the_store_opens_as_the_release_showed_it_and_the_purge_finishes(tmp_pat
         archive.extractall(tmp_path)
         expected = json.loads(archive.read("expected.json"))
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
-    with everwrite.open(tmp_path / source) as db:
+    with open_database(tmp_path / source) as db:
         assert show(db)["keys"] == expected
         assert set(db.set(b"")) == {b"before", b"after"}
         assert db.verify().ok

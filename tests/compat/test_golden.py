@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.tools.doctor import diagnose, salvage
 from everwrite.types.table import KIND_NAMES
 from tests.golden.make import FOLDER, NOW_MS, VERSION, show
@@ -55,7 +56,7 @@ def test_it_shows_what_it_showed(golden: tuple[Path, dict[str, Any]]) -> None:
     folder, expected = golden
     report = diagnose(folder / "store")
     assert report.ok, str(report)
-    with everwrite.open(folder / "store", now_ms=NOW_MS + 1_000_000) as db:
+    with open_database(folder / "store", now_ms=NOW_MS + 1_000_000) as db:
         assert show(db) == expected
         assert db.verify().ok
         with db.snapshot() as snapshot:
@@ -63,7 +64,7 @@ def test_it_shows_what_it_showed(golden: tuple[Path, dict[str, Any]]) -> None:
         db[b"new"] = b"written by this version"
         db.compact()
         assert db.verify().ok
-    with everwrite.open(folder / "store", now_ms=NOW_MS + 2_000_000) as db:
+    with open_database(folder / "store", now_ms=NOW_MS + 2_000_000) as db:
         shown = show(db)
         del shown["keys"]["new"]
         assert shown["keys"] == expected["keys"]
@@ -73,7 +74,7 @@ def test_its_backup_is_restored(golden: tuple[Path, dict[str, Any]]) -> None:
     folder, expected = golden
     everwrite.restore(folder / "backup", folder / "restored")
     for name in ("restored", "backup"):
-        with everwrite.open(folder / name, now_ms=NOW_MS + 1_000_000) as db:
+        with open_database(folder / name, now_ms=NOW_MS + 1_000_000) as db:
             assert show(db) == expected
 
 
@@ -82,7 +83,7 @@ def test_it_is_salvaged_whole(golden: tuple[Path, dict[str, Any]]) -> None:
     report, saved = salvage(folder / "store", folder / "saved")
     assert report.ok
     assert saved.complete, str(saved)
-    with everwrite.open(folder / "saved", now_ms=NOW_MS + 1_000_000) as db:
+    with open_database(folder / "saved", now_ms=NOW_MS + 1_000_000) as db:
         shown = show(db)
         assert shown["keys"] == expected["keys"]
         assert shown["digest"] == expected["digest"]

@@ -16,6 +16,7 @@ import pytest
 import trio
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.placement import PlacementRule
 from everwrite.fs.files import PosixFiles
 from everwrite.integrity.scrub import scrub_store
@@ -99,7 +100,7 @@ def restore(data: Path) -> None:
 
 
 TOOLS = (diagnose, rescue, restore)
-ALL = (everwrite.open, serve, *TOOLS)
+ALL = (open_database, serve, *TOOLS)
 # The file, its edit, and its readers.
 STORE = {
     "identity": ("IDENTITY", newer_header, ALL),
@@ -121,7 +122,7 @@ FILES = {
 def data(tmp_path: Path) -> Path:
     """A data directory that is also a backup."""
     path = tmp_path / "data"
-    with everwrite.open(tmp_path / "source", "os", boot_id=bytes(16)) as db:
+    with open_database(tmp_path / "source", "os", boot_id=bytes(16)) as db:
         db[b"key"] = b"value"
         db.compact()
         db.backup(path)
@@ -166,13 +167,13 @@ def test_the_journal_is_not_set_aside(data: Path) -> None:
 def test_malformed_content_of_known_types_is_still_damage(payload: bytes, data: Path) -> None:
     newer_frame(payload, max(data.glob("wal/*.log")))
     with pytest.raises(everwrite.CorruptionError):
-        everwrite.open(data)
+        open_database(data)
 
 
 @pytest.mark.parametrize("name", STORE)
 def test_open_store(name: str, data: Path) -> None:
     pattern, edit, _ = STORE[name]
-    with everwrite.open(data, "always", background=False) as db:
+    with open_database(data, "always", background=False) as db:
         db[b"logged"] = b"value"
         edit(path := max(data.glob(pattern)))
         for read in (db.verify, lambda: list(scrub_store(db))):

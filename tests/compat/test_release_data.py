@@ -17,6 +17,7 @@ import msgspec
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.tokens import decode_token
 from everwrite.replica.identity import decode_identity, encode_identity, place_of
 from everwrite.server.common.settings import certs
@@ -70,7 +71,7 @@ def test_every_release_has_an_archive() -> None:
 def test_node_directories_open_with_all_data(expected: dict[str, Any], tmp_path: Path) -> None:
     replicas: Counter[str] = Counter()
     for name, contents in expected["nodes"].items():
-        with everwrite.open(tmp_path / "region" / name / "data") as db:
+        with open_database(tmp_path / "region" / name / "data") as db:
             assert show(db) == contents
             assert db.verify().ok
         replicas.update(list(contents["keys"]))
@@ -81,13 +82,13 @@ def test_node_directories_open_with_all_data(expected: dict[str, Any], tmp_path:
 
 def test_backup_is_restored(expected: dict[str, Any], tmp_path: Path) -> None:
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
-    with everwrite.open(tmp_path / "restored", now_ms=NOW_MS + 1000) as db:
+    with open_database(tmp_path / "restored", now_ms=NOW_MS + 1000) as db:
         assert show(db) == expected["backup"]
         assert db.verify().ok
 
 
 def test_batches_are_applied(expected: dict[str, Any], tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "receiver", now_ms=expected.get("written_at_ms", NOW_MS) + 1000) as db:
+    with open_database(tmp_path / "receiver", now_ms=expected.get("written_at_ms", NOW_MS) + 1000) as db:
         for path in sorted((tmp_path / "batches").iterdir()):
             db.apply(path.read_bytes())
         assert show(db)["keys"] == expected["batches"]
@@ -211,7 +212,7 @@ def test_node_backup_is_restored_with_the_node_state(expected: dict[str, Any], t
     everwrite.restore(tmp_path / "node-backup", tmp_path / "restored")
     for name in ("ring", "ring-votes", "config-votes", "features", "bootstrap"):
         assert (tmp_path / "restored" / name).read_bytes() == (tmp_path / "region/local-0/data" / name).read_bytes()
-    with everwrite.open(tmp_path / "restored") as db:
+    with open_database(tmp_path / "restored") as db:
         assert show(db) == expected["nodes"]["local-0"]
         assert db.verify().ok
 
@@ -224,7 +225,7 @@ def test_interrupted_migration_is_finished(expected: dict[str, Any], tmp_path: P
     *waiting, _finished = sorted(expected["migration"])
     horizons = []
     for name in expected["nodes"]:
-        with everwrite.open(tmp_path / "region" / name / "data") as db:
+        with open_database(tmp_path / "region" / name / "data") as db:
             horizons += [(f"{origin:016x}", timestamp) for origin, timestamp in db.horizon.items()]
 
     def with_horizons(shown: dict[str, Any]) -> dict[str, Any]:
@@ -233,7 +234,7 @@ def test_interrupted_migration_is_finished(expected: dict[str, Any], tmp_path: P
 
     migrate(folder, [folder / name for name in waiting])
     for name, keys in expected["migration"].items():
-        with everwrite.open(folder / name) as db:
+        with open_database(folder / name) as db:
             found = {key: with_horizons(shown) for key, shown in show(db)["keys"].items()}
             assert found == {key: with_horizons(contents[key]) for key in keys}
             assert db.verify().ok
@@ -270,7 +271,7 @@ def test_cluster_directory_keeps_its_founders(expected: dict[str, Any], tmp_path
 
 @since("0.3")
 def test_tenures_and_seals_are_decoded(expected: dict[str, Any], tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "region/local-0/data") as db:
+    with open_database(tmp_path / "region/local-0/data") as db:
         stored = db.system_items(b"tenures/")
     ledgers = [msgspec.msgpack.decode(value, type=tuple[TenureNews, Commits])[0] for _, value in stored]
     assert any(ledger.tenures and ledger.seals for ledger in ledgers)
@@ -340,7 +341,7 @@ def test_encrypted_backup_is_restored(expected: dict[str, Any], tmp_path: Path) 
 def test_split_tables_open_with_all_data(expected: dict[str, Any], tmp_path: Path) -> None:
     found = manifest.decode((tmp_path / "upgraded/data/tables/manifest").read_bytes(), "manifest")
     assert max(Counter(table.run_id for table in found.tables).values()) > 1
-    with everwrite.open(tmp_path / "upgraded/data") as db:
+    with open_database(tmp_path / "upgraded/data") as db:
         assert show(db)["keys"] == expected["upgraded"]["keys"]
         assert db.verify().ok
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.placement import PlacementRule
 from everwrite.reconcile import Initiator, Responder
 from tests.cluster.processes import Region, http_get
@@ -44,7 +44,7 @@ def test_embedded_stores_sync_with_the_previous_release(tmp_path: Path, rule: Pl
     command = [str(build_release(PREVIOUS_RELEASE)), "-I", "-c", SERVANT, str(tmp_path / "old")]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process,
-        everwrite.open(tmp_path / "new", "os") as db,
+        open_database(tmp_path / "new", "os") as db,
     ):
         db.set_placement(rule)
 
@@ -86,7 +86,7 @@ def test_embedded_stores_sync_with_the_previous_release(tmp_path: Path, rule: Pl
 def test_the_release_refuses_a_store_with_hash_tags(release: str, tmp_path: Path) -> None:
     command = [release, "-I", "-c", SERVANT, str(tmp_path)]
     for rule, refused in ((PlacementRule(8), True), (PlacementRule(), False)):
-        with everwrite.open(tmp_path, pack_bytes=0) as db:
+        with open_database(tmp_path, pack_bytes=0) as db:
             db.set_placement(rule)
             db[b"{tag}key"] = b"value"
         outcome = subprocess.run(command, input="db.verify().ok\n", capture_output=True, text=True, check=False)

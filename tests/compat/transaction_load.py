@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import redis
 
-import everwrite
+from everwrite.api.database import Database
 from tests.cluster.processes import Region
 from tests.cluster.quorum_load import NOT_APPLIED
 
@@ -66,7 +66,7 @@ class TransactionLoad:
         assert 0 <= count - len(self.acknowledged) <= len(self._unknown), f"the counter is {count}, but {self}"
         return True
 
-    def check_store(self, name: str, db: everwrite.Database) -> None:
+    def check_store(self, name: str, db: Database) -> None:
         """Check that a store has the acknowledged transactions in order, no refused one, and none twice or in part."""
         listed = [*map(int, db.sequence(self._list.encode()))]
         certain = [number for number in listed if number not in self._unknown]

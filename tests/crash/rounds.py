@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 
 import everwrite
+from everwrite.api.database import open_database
 from tests.crash.plan import Plan, make_options, make_plan
 from tests.crash.writer import ACKNOWLEDGED, BACKED_UP, BACKUP, BEGINS, CLOSED, CLOSES, MESSAGE, OPENED, write
 from tests.reference.dictionary import Operation, Source, State, apply_to, keys_of, kind_of, outcomes, read
@@ -171,7 +172,7 @@ class KilledStore:
                 if int(backup.name.removeprefix(BACKUP)) in outcome.backups:
                     raise Lost(f"a backup was acknowledged, but it isn't there: {error}") from error
             else:
-                with everwrite.open(restored, **self.options) as db:
+                with open_database(restored, **self.options) as db:
                     report = db.verify()
                     if not report.ok or db.origin in self.burnt:
                         raise Lost(f"the restored backup, of origin {db.origin:#x}: {report}")
@@ -181,7 +182,7 @@ class KilledStore:
 
     def check(self, counts: Counter[str]) -> None:
         """Open it here: it must show one of the possible states, be whole, and close."""
-        with everwrite.open(self.path, **self.options) as db:
+        with open_database(self.path, **self.options) as db:
             if db.origin in self.burnt:
                 raise Lost(f"origin {db.origin:#x} was ended by a kill, and goes on")
             strings = {}

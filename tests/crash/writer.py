@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import NoReturn
 
-import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.files import PosixFiles
 from tests.crash.plan import Plan
 from tests.reference.dictionary import Source, apply
@@ -59,9 +59,9 @@ class _Writer:
     def tell(self, what: bytes, number: int = 0) -> None:
         os.write(self.pipe, MESSAGE.pack(what, number))
 
-    def open(self) -> everwrite.Database:
+    def open(self) -> Database:
         self.tell(BEGINS)
-        db = everwrite.open(self.path, files=self.files, **self.plan.options)
+        db = open_database(self.path, files=self.files, **self.plan.options)
         self.tell(OPENED, db.origin)
         return db
 
@@ -79,14 +79,14 @@ class _Writer:
         db.close()
         self.tell(CLOSED)
 
-    def work_apart(self, db: everwrite.Database, thread: int) -> None:
+    def work_apart(self, db: Database, thread: int) -> None:
         try:
             self.work(db, thread)
         except BaseException:
             self.complaint.write_text(traceback.format_exc())
             os._exit(ERROR_STATUS)
 
-    def work(self, db: everwrite.Database, thread: int) -> everwrite.Database:
+    def work(self, db: Database, thread: int) -> Database:
         source = Source(self.plan.source(thread), thread)
         chores = Random(f"{self.plan.seed}/{thread}/chores")
         for _ in range(self.plan.limit):
@@ -98,7 +98,7 @@ class _Writer:
                 db = self.chore(db, chores)
         return db
 
-    def chore(self, db: everwrite.Database, chores: Random) -> everwrite.Database:
+    def chore(self, db: Database, chores: Random) -> Database:
         """Something that changes no key: it must not matter when the process dies in it."""
         match chores.choice(("compact", "read", "reopen", "verify", "backup")):
             case "compact":

@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 from random import Random
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.script import FOLDER, START_MS, shown_by
 from tests.reference.dictionary import Operation, State, apply, apply_to
@@ -30,18 +31,18 @@ def sample(*, clean: bool) -> tuple[MemoryFiles, list[State]]:
     disk = MemoryFiles()
     states: list[State] = [{}]
 
-    def do(db: everwrite.Database, *operations: Operation) -> None:
+    def do(db: Database, *operations: Operation) -> None:
         for operation in operations:
             apply(db, operation)
             states.append(dict(states[-1]))
             apply_to(states[-1], operation)
 
     # A log of more than one segment, and a table that replaced others.
-    db = everwrite.open(FOLDER, files=disk, memtable_bytes=1, segment_bytes=512, log_keep_bytes=600, **OPTIONS)
+    db = open_database(FOLDER, files=disk, memtable_bytes=1, segment_bytes=512, log_keep_bytes=600, **OPTIONS)
     do(db, *(Operation("put", b"0/s%d" % (i % 7), (random.randbytes(20 + i),)) for i in range(12)))
     do(db, Operation("add", b"0/e0", (b"e1", b"e2", b"e3")), Operation("set_fields", b"0/m0", (b"f", b"v" * 300)))
     db.close()
-    db = everwrite.open(FOLDER, files=disk, segment_bytes=512, log_keep_bytes=600, **OPTIONS)
+    db = open_database(FOLDER, files=disk, segment_bytes=512, log_keep_bytes=600, **OPTIONS)
     do(db, Operation("set_scores", b"0/z0", (b"a", b"b"), 3), Operation("insert_items", b"0/q0", (b"x", b"y")))
     do(db, Operation("grant", b"0/b0", amount=7), Operation("spend", b"0/b0", amount=2))
     do(db, Operation("sketch_add", b"0/h0", (b"item",)), Operation("multi_set", b"0/r0", (b"value",)))
@@ -84,7 +85,7 @@ def check_damage(disk: MemoryFiles, path: PurePosixPath, bit: int, allowed: list
     """Open, read and verify: the right data, or an error that names the file. Returns which."""
     damaged = flipped(disk, path, bit)
     try:
-        with everwrite.open(FOLDER, files=damaged, segment_bytes=512, **OPTIONS) as db:
+        with open_database(FOLDER, files=damaged, segment_bytes=512, **OPTIONS) as db:
             shown = shown_by(db)
             if shown not in allowed:
                 raise Silent(f"bit {bit % 8} of byte {bit // 8} of {path} flipped: wrong answers")

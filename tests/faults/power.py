@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.script import FOLDER, Backup, Run, fault_arguments, make_options, make_steps, shown_by
 from tests.reference.dictionary import Operation, State, apply, apply_to, kind_of
@@ -60,8 +61,8 @@ class Camera:
         )
 
 
-def reopened(disk: MemoryFiles, options: dict[str, Any], now_ms: int) -> everwrite.Database:
-    return everwrite.open(FOLDER, files=disk, now_ms=now_ms, store_id=1, **options)
+def reopened(disk: MemoryFiles, options: dict[str, Any], now_ms: int) -> Database:
+    return open_database(FOLDER, files=disk, now_ms=now_ms, store_id=1, **options)
 
 
 def check_image(image: Image, options: dict[str, Any], now_ms: int, outcome: int) -> set[str]:

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any, Literal
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.files import Files
 from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.dictionary import Operation, Source, State, apply, apply_to, keys_of, outcomes, read
@@ -110,7 +111,7 @@ class Backup:
         except everwrite.EverwriteError as error:
             assert not self.complete, f"a backup was acknowledged, but it isn't there: {error}"
             return
-        with everwrite.open(path, files=disk, now_ms=START_MS, **options) as db:
+        with open_database(path, files=disk, now_ms=START_MS, **options) as db:
             assert shown_by(db) == self.state, "a backup holds something else than what it is of"
 
 
@@ -124,15 +125,15 @@ class Run:
     root: str = ""
     held: Held = field(init=False)
     now_ms: int = START_MS
-    db: everwrite.Database | None = None
+    db: Database | None = None
     under_way: Step | None = None
     backups: list[Backup] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.held = Held(self.options["durability"] == "always")
 
-    def open(self) -> everwrite.Database:
-        self.db = everwrite.open(self.root + FOLDER, files=self.files, now_ms=self.now_ms, store_id=1, **self.options)
+    def open(self) -> Database:
+        self.db = open_database(self.root + FOLDER, files=self.files, now_ms=self.now_ms, store_id=1, **self.options)
         return self.db
 
     def do(self, step: Step) -> None:
@@ -148,7 +149,7 @@ class Run:
             self.chore(db, step.chore)
         self.under_way = None
 
-    def chore(self, db: everwrite.Database, chore: str) -> None:
+    def chore(self, db: Database, chore: str) -> None:
         match chore:
             case "compact":
                 db.compact()
@@ -210,7 +211,7 @@ class Run:
         return states
 
 
-def shown_by(db: everwrite.Database) -> State:
+def shown_by(db: Database) -> State:
     """All that the script can have written, read in every way that there is."""
     shown = read(db, KEYS)
     strings = {key: value for key, value in shown.items() if isinstance(value, bytes)}

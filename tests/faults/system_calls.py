@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import everwrite
+from everwrite.api.database import open_database
 from tests.faults.matrix import Broken, FaultyRun, clear, make_fault_steps
 from tests.faults.script import FOLDER, Run, Step, fault_arguments, make_options, shown_by
 from tests.reference.dictionary import State
@@ -123,7 +124,7 @@ class SystemCallRun(FaultyRun):
 
     def check(self, folder: Path) -> State:
         """What the store in `folder` shows when it is opened with files that don't fail."""
-        with everwrite.open(folder, files=SOUND, now_ms=self.run.now_ms, store_id=1, **self.run.options) as db:
+        with open_database(folder, files=SOUND, now_ms=self.run.now_ms, store_id=1, **self.run.options) as db:
             shown = shown_by(db)
             if shown not in self.possible:
                 raise Broken("opened again, it shows what was never acknowledged, or lacks what was")

@@ -9,20 +9,21 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support.native import FaultyFiles, WatchedFiles
 
 WRITER = """
 import errno, os, resource, sys, time
 import everwrite
+from everwrite.api.database import open_database
 
 def put():
     db[b"%d" % len(written)] = b"v" * 2000
     written.append(1)
 
 written, hoard = [], []
-db = everwrite.open(sys.argv[1], sys.argv[2], memtable_bytes=1 << 14, segment_bytes=1 << 14)
+db = open_database(sys.argv[1], sys.argv[2], memtable_bytes=1 << 14, segment_bytes=1 << 14)
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
 try:
     while True:
@@ -54,7 +55,7 @@ def test_background_threads_outlive_the_shortage(tmp_path: Path, durability: str
     command = [sys.executable, "-c", WRITER, str(tmp_path / "db"), durability]
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stderr
-    with everwrite.open(tmp_path / "db") as db:
+    with open_database(tmp_path / "db") as db:
         assert set(db) == {b"%d" % number for number in range(int(result.stdout))}
         assert db.verify().ok
 
@@ -80,7 +81,7 @@ def test_retried_flushes_leave_no_table_files_behind() -> None:
             return errno.EMFILE
         return None
 
-    with everwrite.open("/db", files=WatchedFiles(disk, watch), background=False, memtable_bytes=1 << 12) as db:
+    with open_database("/db", files=WatchedFiles(disk, watch), background=False, memtable_bytes=1 << 12) as db:
         short = True
         db[b"k"] = bytes(1 << 13)
         for _ in range(3):

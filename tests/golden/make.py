@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.types.table import TYPE_NAMES
 
@@ -39,7 +39,7 @@ def text(data: bytes) -> str:
     return "base64:" + base64.b64encode(data).decode("ascii")
 
 
-def stream_entries(db: everwrite.Database, key: bytes) -> dict[str, list[str]]:
+def stream_entries(db: Database, key: bytes) -> dict[str, list[str]]:
     """The entries of a stream by ID. The embedded API shows them only in a snapshot of the change feed."""
     database = next((number for number in range(1, 16) if key.startswith(database_prefix(number))), 0)
     name = key.removeprefix(database_prefix(database))
@@ -89,7 +89,7 @@ def show(db: Any) -> dict[str, Any]:
     }
 
 
-def fill(db: everwrite.Database, name: bytes) -> None:
+def fill(db: Database, name: bytes) -> None:
     """Something of every type; two stores that both do this and then meet also have conflicts."""
     for i in range(400):
         db[b"plain/%04d" % i] = b"of %s, %d " % (name, i) * (1 + i % 7)
@@ -146,9 +146,9 @@ def fill(db: everwrite.Database, name: bytes) -> None:
 def make(folder: Path) -> dict[str, Any]:
     """Write the store `store` and its backup `backup` in `folder`; what the store shows."""
     settings: dict[str, Any] = {"background": False, "memtable_bytes": 1 << 16, "segment_bytes": 1 << 14}
-    with everwrite.open(folder / "other", "os", now_ms=NOW_MS + 10, store_id=0xBBBBBBBBBBBB, **settings) as other:
+    with open_database(folder / "other", "os", now_ms=NOW_MS + 10, store_id=0xBBBBBBBBBBBB, **settings) as other:
         fill(other, b"bee")
-        db = everwrite.open(
+        db = open_database(
             folder / "store", "os", now_ms=NOW_MS, store_id=0xAAAAAAAAAAAA, log_keep_bytes=1 << 15, **settings
         )
         fill(db, b"a")

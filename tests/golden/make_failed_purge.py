@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import EverwriteError
 from tests.golden.make import FOLDER, NOW_MS, show
 from tests.golden.make_release import read_files
@@ -18,7 +18,7 @@ ARCHIVE = FOLDER / "failed-purge-0.3.zip"
 def main():
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
-        with everwrite.open(folder / "data", background=False, now_ms=NOW_MS, segment_bytes=1 << 20) as db:
+        with open_database(folder / "data", background=False, now_ms=NOW_MS, segment_bytes=1 << 20) as db:
             for key in (b"", *(b"key:%d" % number for number in range(20))):
                 db.set(key).add(b"before")
             db.purge(b"\x01", 0)

@@ -51,7 +51,7 @@ from typing import Any
 
 import redis
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.tokens import TokenKey, decode_token, encode_token
 from everwrite.server.common.settings.config import NodeConfig
 from tests.cluster.processes import HOST, Node, Region, http_get, running_node
@@ -203,7 +203,7 @@ def make_region(folder: Path) -> dict[str, Any]:
         for node in region.nodes:
             write(node, "EW.COMPACT")  # an embedded open would replay the log without packing
         for path in region.stop().values():
-            with everwrite.open(path) as db:
+            with open_database(path) as db:
                 db.compact(keep_log=True)
 
         region.start().wait_leaders()
@@ -265,7 +265,7 @@ def make_batches(folder: Path) -> dict[str, Any]:
         write_documents(node, "batch")
         write_merge_rules(node, "batch")
         write_runs(node, "batch")
-    with everwrite.open(folder / "sender" / "data", "os") as db:
+    with open_database(folder / "sender" / "data", "os") as db:
         fill(db, b"a")
         for number, batch in enumerate(db.changes({})):
             (folder / "batches" / f"{number:04}").write_bytes(batch)
@@ -304,7 +304,7 @@ def main() -> None:
         expected["witnessed"]["nodes"] = stored_contents(folder / "witnessed", expected["written_at_ms"])
         stores = sorted(folder.glob("region/*/data"))
         for path in stores:
-            with everwrite.open(path) as db:
+            with open_database(path) as db:
                 expected["nodes"][path.parent.name] = show(db)
         run_cli("backup", str(stores[0]), "node-backup", cwd=folder)
         expected["migration"] = tool_state.make_migration(folder, stores)

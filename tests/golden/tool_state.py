@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.tools.sink.coordination import Checkpoint, Topics
 from tests.cluster.processes import HOST, Background, Node, client
 from tests.cluster.processes import everwrite as run_cli
@@ -115,7 +115,7 @@ def migrate(folder: Path, stores: list[Path], status: int = 0) -> None:
 def make_migration(folder: Path, stores: list[Path]) -> dict[str, Any]:
     """Copy a migration to `migration` when only the last node has finished. Returns each node's keys at its end."""
     for path in stores:
-        with everwrite.open(path) as db:
+        with open_database(path) as db:
             db.compact()  # keeps the archive small
     migrate(folder, stores[:-1], status=1)
     migrate(folder, stores[-1:])
@@ -125,6 +125,6 @@ def make_migration(folder: Path, stores: list[Path]) -> dict[str, Any]:
     migrate(folder, stores[:-1])
     keys = {}
     for path in stores:
-        with everwrite.open(path) as db:
+        with open_database(path) as db:
             keys[path.parent.name] = sorted(show(db)["keys"])
     return keys

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.placement.file import RingFile
 from tests.cluster.processes import HOST, Node, client, running_node
 from tests.cluster.processes import everwrite as run_cli
@@ -31,7 +31,7 @@ def default_hash(node: Node) -> str:
 def make_upgraded(folder: Path) -> dict[str, Any]:
     """Write the node's directory `folder/data`. Returns its keys, the checkpoint and the sketches' counts."""
     (folder / "redis").mkdir(parents=True)
-    with everwrite.open(folder / "data") as db:
+    with open_database(folder / "data") as db:
         db.hyperloglog(b"sketch:everwrite").add(*map(str.encode, ITEMS))
         db.map(b"spanning").set({b"%03d" % number: b"%d " % number * 50 for number in range(200)})
     RingFile(folder / "data", "features").save(msgspec.msgpack.encode(0x0B55_2BFF))  # as release 0.4 leaves it
@@ -56,6 +56,6 @@ def make_upgraded(folder: Path) -> dict[str, Any]:
         checkpoint = target.get(EXPORT_CHECKPOINT).decode()
         counts = {key: source.pfcount(key) for key in ("sketch:everwrite", "sketch:redis")}
     # Last, because a node would merge such small tables.
-    with everwrite.open(folder / "data", table_bytes=4096) as db:
+    with open_database(folder / "data", table_bytes=4096) as db:
         db.compact(keep_log=True)
         return {"keys": show(db)["keys"], "checkpoint": checkpoint, "counts": counts}

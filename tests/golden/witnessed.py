@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.services.inspection.history.files import HistoryFiles
 from everwrite.server.services.inspection.history.timeline import COARSE, DAY_MS, FINE
 from tests.cluster.processes import Node, Region, add_witness, http_get
@@ -129,7 +129,7 @@ def make_witnessed(folder: Path) -> dict[str, Any]:
         # Without the log, `returning` gets the next writes by a resync, which it logs as state records.
         regions[1].stop()
         transcript += write_filters(writer, "resynced") + write_lifetimes(writer)
-        with everwrite.open(regions[0].stop()[writer.name]) as db:
+        with open_database(regions[0].stop()[writer.name]) as db:
             db.compact()
         for node in start(regions):
             await_transcript(node, transcript)
@@ -150,7 +150,7 @@ def stored_contents(folder: Path, at_ms: int) -> dict[str, Any]:
     """The keys and the history of each data node. Opening the stores changes their files."""
     found = {}
     for data in sorted(folder.glob("?-?/data")):
-        with everwrite.open(data, now_ms=at_ms) as db:
+        with open_database(data, now_ms=at_ms) as db:
             assert db.verify().ok
             found[data.parent.name] = {"store": show(db), "history": history(data, at_ms)}
     return found

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-import everwrite
+from everwrite.api.database import Database
 from everwrite.bindings import access, stream_access
 from everwrite.documents import operations
 from tests.reference.sketch import estimate, groups_of, union
@@ -162,7 +162,7 @@ class Source:
         return Operation("increment_field", self._key("m"), (b"count",), amount=self.random.randrange(-5, 10))
 
 
-def apply(db: everwrite.Database, operation: Operation) -> None:
+def apply(db: Database, operation: Operation) -> None:
     """Do it to a store."""
     key, parts = operation.key, operation.parts
     match operation.verb:
@@ -340,7 +340,7 @@ def _content(old: Value | None) -> tuple[Any, ...]:
     return old[1] if isinstance(old, tuple) and isinstance(old[1], tuple) else ()
 
 
-def read(db: everwrite.Database, keys: Iterable[bytes]) -> State:
+def read(db: Database, keys: Iterable[bytes]) -> State:
     """What a store shows of `keys`."""
     state: State = {}
     for key in keys:

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.discarded import LOST
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.replication.leadership.exported_logs import PATIENCE_SECONDS
@@ -130,7 +130,7 @@ def test_a_rolled_back_replica_forms_no_majority_with_a_lagging_one(members, rol
 
 def restore_backup(files, now_ms):
     """Replace a stopped node's directory by one from its offline backup."""
-    with everwrite.open(DATA, files=files, background=False, now_ms=now_ms) as store:
+    with open_database(DATA, files=files, background=False, now_ms=now_ms) as store:
         store.backup("/backup")
     for folder in (f"{DATA}/tables", f"{DATA}/wal"):
         for name in files.listdir(folder):
@@ -203,7 +203,7 @@ def test_a_copy_that_a_tool_has_opened_finishes_the_hand_offs_of_its_original():
         region.wait(0.002)
     now_ms = node.store.now_ms()
     replace_by_copy(node, "copy")
-    everwrite.open(DATA, files=node.disk.files, background=False, store_id=node.disk.number, now_ms=now_ms).close()
+    open_database(DATA, files=node.disk.files, background=False, store_id=node.disk.number, now_ms=now_ms).close()
     node.start()
     region.wait(8.0)
     given_up = (1 << BITS) - len(node.replicator.membership.holdings())

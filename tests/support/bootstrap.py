@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.digest import partition_of
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.plan import Change
@@ -35,7 +35,7 @@ class StoreNode(Node):
         return self.open_store()
 
     def open_store(self) -> Any:
-        return everwrite.open(
+        return open_database(
             "/data", self.durability, files=self.files, background=False, store_id=self.store_id, now_ms=self.clock_ms()
         )
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 
 
 def mappings_below(folder: Path) -> list[str]:
@@ -19,7 +19,7 @@ def mappings_below(folder: Path) -> list[str]:
 
 def require_mapped_files(folder: Path) -> None:
     """Skip the test where the engine would use the heap instead, as on overlayfs."""
-    with everwrite.open(folder / "probe", "os") as db:
+    with open_database(folder / "probe", "os") as db:
         db[b"k"] = b"v"
         if not mappings_below(folder / "probe" / "wal") or shutil.disk_usage(folder).free < 2 << 30:
             pytest.skip("needs 2 GiB free on ext4, XFS or tmpfs")

@@ -14,8 +14,7 @@ from typing import Any
 
 import trio
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings.register_access import allow_redis_hash
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.consistency import Level
@@ -245,7 +244,7 @@ class Serving:
 @asynccontextmanager
 async def serving(path: Path, durability: str = "os", **options: Any) -> AsyncIterator[Serving]:
     """Serve inside this trio run; clients must be trio tasks or threads."""
-    with everwrite.open(path, durability=durability) as store:
+    with open_database(path, durability=durability) as store:
         host = Serving(store, **options)
         host.deferred, serial = intake_of(host)
         async with trio.open_nursery() as nursery:
@@ -341,7 +340,7 @@ def served(path: Path, durability: str = "os", **options: Any) -> Iterator[Servi
 @contextmanager
 def ticking(path: Path, durability: str = "os", **options: Any) -> Iterator[Serving]:
     """A frontend without a loop: the test calls `host.frontend.tick()` itself."""
-    with everwrite.open(path, durability=durability) as store:
+    with open_database(path, durability=durability) as store:
         host = Serving(store, **options)
         try:
             yield host

@@ -7,8 +7,7 @@ from contextlib import closing
 from itertools import permutations
 from typing import Any
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.log_archive import Replay, read_frames
@@ -24,10 +23,10 @@ SOAK_SIZES = sized({}, {"memtable_bytes": 1, "table_bytes": TINY_TABLE_BYTES})
 
 
 def open_store(number: int, **options: Any) -> Database:
-    """A fresh store with this id, without background work; `options` as for `everwrite.open`."""
+    """A fresh store with this id, without background work; `options` as for `open_database`."""
     options.setdefault("memtable_bytes", MEMTABLE_BYTES)
     options.setdefault("files", MemoryFiles())
-    return everwrite.open("/data", "os", background=False, store_id=number, **options)
+    return open_database("/data", "os", background=False, store_id=number, **options)
 
 
 def exchange(*stores: Database) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 
 import trio
 
-import everwrite
+from everwrite.api.database import Database
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.control.region_health.catch_up import Agreement, Arrears, Compare
 from everwrite.server.replication.protocol.peer import Peer
@@ -22,7 +22,7 @@ class LocalEvidence:
 
     def __init__(
         self,
-        store: everwrite.Database,
+        store: Database,
         replicator: Replicator,
         compare: Compare = lambda: False,
         clock_reasons: Callable[[], list[str]] = list,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
-import everwrite
+from everwrite.api.database import Database
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import StorageError
 from everwrite.server.common.placement import driver
@@ -31,7 +31,7 @@ __all__ = ["LocalComparing", "LocalRegions", "LocalRing"]
 class LocalRing:
     """A running node's view of its ring, and its requests to change it. `spreads`: the setting `spread`."""
 
-    def __init__(self, store: everwrite.Database, replicator: Replicator, transport: Transport, spreads: bool) -> None:
+    def __init__(self, store: Database, replicator: Replicator, transport: Transport, spreads: bool) -> None:
         self.spreads = spreads
         self._store = store
         self._replicator = replicator
@@ -117,7 +117,7 @@ class LocalRegions:
 
     def __init__(
         self,
-        store: everwrite.Database,
+        store: Database,
         replicator: Replicator,
         transport: Transport,
         convergence: Convergence,

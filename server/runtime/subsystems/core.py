@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping, Sequence
 
-import everwrite
+from everwrite.api.database import Database
 from everwrite.replica.store import clock_of
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.settings.config import NodeConfig
@@ -33,7 +33,7 @@ class Core:
     def __init__(
         self,
         config: NodeConfig,
-        store: everwrite.Database,
+        store: Database,
         policies: Policies,
         journal: Journal,
         healing: HealingRecord | None = None,

@@ -25,7 +25,7 @@ from zlib import crc32
 import msgspec
 import trio
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.discarded import DOUBTFUL, LOST, OVERRIDE, VOID_RULES, Discarded, notes_bytes, take_notes
 from everwrite.crdt.database_keys import client_key
@@ -145,7 +145,7 @@ class Journal:
         return self._entries
 
     def _open(self, folder: Path) -> Database:
-        entries = everwrite.open(
+        entries = open_database(
             folder, "always", memtable_bytes=MEMTABLE_BYTES, block_cache_bytes=MEMTABLE_BYTES, log_keep_bytes=0,
             background=False, max_clock_drift_ms=1 << 48,  # never replicated, so its clock may be ahead
             table_bytes=0,  # it is small, and has to survive a rollback

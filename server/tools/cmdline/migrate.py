@@ -47,14 +47,14 @@ def migrate(
     every region. In a sharded cluster a node finishes once the exchange directory has the files of all data nodes;
     until then the exit status is 1. Repeat the command after copying these files, and after any interruption.
     """
-    import everwrite
+    from everwrite.api.database import open_database
     from everwrite.crdt.database_keys import database_pin
     from everwrite.server.control.config_sync.config_agent import newest_in
     from everwrite.server.control.rings.pinning import scope_pins
     from everwrite.server.replication.protocol.ring import placement_migration
 
     with ExitStack() as stack:
-        stores = [stack.enter_context(everwrite.open(path, create=False, background=False)) for path in paths]
+        stores = [stack.enter_context(open_database(path, create=False, background=False)) for path in paths]
         defaulted = click.get_current_context().get_parameter_source("rule") is click.core.ParameterSource.DEFAULT
         if defaulted and any(store.placement.slots for store in stores):
             rule = "slots"

@@ -154,11 +154,11 @@ def recover(
     backup. A node that replaced another needs slot=NAME with the name of the first node in that place. The other nodes
     get the ring from this one.
     """
-    import everwrite
+    from everwrite.api.database import open_database
     from everwrite.server.replication.protocol.ring.ring_recovery import recover_ring
 
     nodes = [_member(text) for text in members]
-    with everwrite.open(path, create=False) as store:
+    with open_database(path, create=False) as store:
         rebuilt = recover_ring(
             store,
             path,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from tests.cluster.failover.test_readiness import reasons
 from tests.cluster.processes import HOST, Region, http_get
 from tests.cluster.processes import everwrite as run_cli
@@ -58,7 +59,7 @@ def back_up_and_restore(data: Path, *, node_state: bool) -> None:
     if not node_state:
         for name in state:
             (data / name).rename(data.with_name(name))
-    with everwrite.open(data) as store:
+    with open_database(data) as store:
         store.backup(backup)
     shutil.rmtree(data)
     everwrite.restore(backup, data)

@@ -193,7 +193,10 @@ def test_a_lost_home_is_replaced_and_forwards_when_it_is_back(nodes: list[Node],
     eventually(lambda: home_at(b, database) != "a", seconds=60, what="another region takes over")
     assert reply_of(b, "LPOP", "q", database=database) == b"10"
     if fault == "cut":
-        with a.client(db=database) as client, pytest.raises(redis.BusyLoadingError, match="has no lease from a majority"):
+        with (
+            a.client(db=database) as client,
+            pytest.raises(redis.BusyLoadingError, match="has no lease from a majority"),
+        ):
             client.lpop("q")
     else:
         a.launch()

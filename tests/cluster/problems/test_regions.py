@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.settings import certs
 from everwrite.server.services.inspection import node_checks
 from tests.cluster.problems.site import NAMES, SECONDS, clears
@@ -180,7 +180,7 @@ def test_wrong_clocks(site):
     site.stop("eu-0", "us-0")
     for name in ("eu-0", "us-0"):
         shutil.rmtree(site.folder / name)
-    with everwrite.open(data := site.folder / "eu-0" / "data") as future:
+    with open_database(data := site.folder / "eu-0" / "data") as future:
         future.set_time(future.now_ms() + 3_600_000)
         future.put(b"k", b"v")
     site.start("eu-0", "us-0")

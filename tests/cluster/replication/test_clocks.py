@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import redis
 
-import everwrite
+from everwrite.api.database import open_database
 from tests.cluster import processes
 from tests.cluster.processes import HOST, READY_SECONDS, Node, Region, http_get
 from tests.faults import preload
@@ -64,7 +64,7 @@ def assert_refuses_writes(node: Node) -> None:
 def test_a_node_that_is_ahead_says_so_and_is_repaired(tmp_path: Path) -> None:
     with two_regions(tmp_path) as (region, west):
         (east,) = region.nodes
-        with everwrite.open(east.folder / "data") as store:
+        with open_database(east.folder / "data") as store:
             store.set_time(store.now_ms() + HOURS_MS)
             store.put(b"future", b"kept", ttl=600)
         west.launch()

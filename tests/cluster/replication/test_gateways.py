@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import redis
 
-import everwrite
+from everwrite.api.database import open_database
 from tests.cluster.processes import REGIONS, Lab, http_get, running_lab
 from tests.support import eventually
 from tests.support.sampling import FIRST_SEED
@@ -137,7 +137,7 @@ def test_a_change_crosses_once_and_the_loss_of_a_gateway_loses_nothing(tmp_path:
         lab.stop()
         digests = set()
         for region, node in PLACES:
-            with everwrite.open(lab.data / f"{region}-{node}" / "data") as database:
+            with open_database(lab.data / f"{region}-{node}" / "data") as database:
                 digests.add(database.digest())
         assert len(digests) == 1
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from tests.cluster.processes import HOST, Region, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.cluster.stopped import check_stopped
@@ -25,7 +25,7 @@ def replica_sets(folders: Mapping[str, Path], groups: Collection[bytes]) -> dict
     """For each text in `groups`, the sets of nodes that hold the keys that contain it."""
     holders: dict[bytes, set[str]] = {}
     for name, folder in folders.items():
-        with everwrite.open(folder) as db:
+        with open_database(folder) as db:
             for key, _ in db._keys(b""):
                 holders.setdefault(key, set()).add(name)
     return {group: {frozenset(nodes) for key, nodes in holders.items() if group in key} for group in groups}
@@ -64,7 +64,7 @@ def test_a_new_cluster_keeps_tagged_keys_together(tmp_path: Path) -> None:
     for tag in tags:
         # One command on one node: one origin wrote all keys.
         (holder, *_), *_ = found[tag.encode()]
-        with everwrite.open(folders[holder]) as db:
+        with open_database(folders[holder]) as db:
             contexts = [db.why(f"{field}:{tag}".encode())["context"] for field in range(20)]
             assert len({origin for context in contexts for origin in context}) == 1
 

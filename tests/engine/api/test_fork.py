@@ -11,12 +11,13 @@ import psutil
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from tests.support import eventually
 from tests.support.forking import forked, open_files
 
 
 def filled(path, **options):
-    db = everwrite.open(path, "os", **options)
+    db = open_database(path, "os", **options)
     db.put_many({b"%05d" % number: b"v" * 100 for number in range(2000)})
     db.set(b"set").add(b"a")
     db.compact(keep_log=True)
@@ -44,7 +45,7 @@ def test_the_parent_reopens_the_store_while_a_child_lives(tmp_path, fork):
     db = filled(tmp_path / "db", background=False)
     with forked(lambda: None, fork):
         db.close()
-        with everwrite.open(tmp_path / "db") as again:
+        with open_database(tmp_path / "db") as again:
             assert len(again) == 2000
 
 
@@ -69,7 +70,7 @@ def test_every_object_is_closed_in_the_child(tmp_path):
                     call()
             with pytest.raises(everwrite.ClosedError, match=r"opened before fork\(\)"):
                 db.get(b"k")
-            with everwrite.open(tmp_path / "own") as own:
+            with open_database(tmp_path / "own") as own:
                 own[b"k"] = b"child"
                 snapshot.close()
                 db.close()
@@ -119,7 +120,7 @@ def test_a_child_that_exits_or_outlives_its_parent_leaves_the_store_usable(tmp_p
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         orphan = psutil.Process(int(parent.stdout.readline()))
         assert parent.wait(60) == -9
-        with everwrite.open(tmp_path) as db:
+        with open_database(tmp_path) as db:
             assert dict(db) == {b"k": b"parent", b"l": b"later"}
 
     def has_exited():

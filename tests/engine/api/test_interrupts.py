@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.util.waiting import Alarm, end_threads, pause
 
@@ -38,7 +39,7 @@ def interrupted_after(seconds: float):
 
 @pytest.mark.slow
 def test_an_interrupted_writer_that_outruns_the_flush_can_go_on(tmp_path):
-    with everwrite.open(tmp_path / "db", "os", memtable_bytes=1 << 17) as db:
+    with open_database(tmp_path / "db", "os", memtable_bytes=1 << 17) as db:
         written: list[bytes] = []
 
         def write_on() -> None:
@@ -53,7 +54,7 @@ def test_an_interrupted_writer_that_outruns_the_flush_can_go_on(tmp_path):
         assert db.failed_with is None
         # The one that was interrupted may be there.
         assert len(db) - 1 in (len(written), len(written) + 1)
-    with everwrite.open(tmp_path / "db") as db:
+    with open_database(tmp_path / "db") as db:
         assert db[b"then"] == b"works"
         assert db.origin & 0xFFFF == 1
 
@@ -81,20 +82,20 @@ def test_threads_are_waited_for_to_their_end():
 
 @pytest.mark.usefixtures("interrupted_join")
 def test_a_close_that_is_interrupted_while_it_waits_lets_go_of_the_folder(tmp_path):
-    db = everwrite.open(tmp_path / "db", "os")
+    db = open_database(tmp_path / "db", "os")
     db[b"key"] = b"value"
     with pytest.raises(Interrupted):
         db.close()
     with pytest.raises(everwrite.ClosedError):
         db.get(b"key")
-    with everwrite.open(tmp_path / "db") as again:
+    with open_database(tmp_path / "db") as again:
         # Signed off as well: the same origin goes on.
         assert again[b"key"] == b"value"
         assert again.origin == db.origin
 
 
 def test_an_interrupted_end_of_a_snapshot_leaves_the_lock_to_others(monkeypatch):
-    db = everwrite.open("/data", "os", files=MemoryFiles(), background=False)
+    db = open_database("/data", "os", files=MemoryFiles(), background=False)
     db[b"key"] = b"value"
     snapshot = db.snapshot()
     seen = []

@@ -8,6 +8,7 @@ import pytest
 
 import everwrite
 from everwrite import JsonError, ReadOnlyError, WrongTypeError
+from everwrite.api.database import open_database
 from everwrite.bindings.late_writes import written_after
 from tests.support.stores import exchange, open_store
 
@@ -78,7 +79,7 @@ def test_the_writes_after_a_seal_are_listed_by_path() -> None:
 
 
 def test_a_document_survives_an_offline_backup(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "data", "os") as db:
+    with open_database(tmp_path / "data", "os") as db:
         db.json(b"k").set("$", {"n": 1, "items": list(range(100))})
         db.compact()
         db.json(b"k").increment("n")
@@ -86,5 +87,5 @@ def test_a_document_survives_an_offline_backup(tmp_path: Path) -> None:
         expected = db.json(b"k").get()
         db.backup(tmp_path / "backup")
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
-    with everwrite.open(tmp_path / "restored", "os") as db:
+    with open_database(tmp_path / "restored", "os") as db:
         assert (db.json(b"k").get(), db.json(b"k").get("items[50]"), db.verify().ok) == (expected, 51, True)

@@ -7,14 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings.frozen import FrozenStore
 from everwrite.bindings.scan_iterator import Scan
 
 
 @pytest.fixture
 def db(tmp_path):
-    with everwrite.open(tmp_path / "db", "os") as opened:
+    with open_database(tmp_path / "db", "os") as opened:
         yield opened
 
 

@@ -13,7 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import everwrite
-from everwrite import ClockDriftError, Database, FormatError, ProtocolError, Reconciled
+from everwrite import ClockDriftError, FormatError, ProtocolError, Reconciled
+from everwrite.api.database import Database, open_database
 from everwrite.api.reconcile_messages import MESSAGE_BYTES_MAX
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import LocalProtocolError, TooLargeError
@@ -29,7 +30,7 @@ NOW_MS = 1_700_000_000_000
 
 
 def open_store(store_id: int, **options: int) -> Database:
-    return everwrite.open(
+    return open_database(
         "/data", "os", files=MemoryFiles(), background=False, store_id=store_id, now_ms=NOW_MS, **options
     )
 
@@ -188,12 +189,12 @@ def test_a_joined_state_survives_a_crash_and_a_flush() -> None:
     files = MemoryFiles()
     one = open_store(1)
     fill(one, range(300))
-    other = everwrite.open("/data", files=files, background=False, store_id=2, now_ms=NOW_MS, memtable_bytes=16 << 10)
+    other = open_database("/data", files=files, background=False, store_id=2, now_ms=NOW_MS, memtable_bytes=16 << 10)
     reconcile(one, other)
     other.set(b"s").add(b"x")
     wanted = contents(other)
     files.crash("all")
-    again = everwrite.open("/data", files=files, background=False, now_ms=NOW_MS)
+    again = open_database("/data", files=files, background=False, now_ms=NOW_MS)
     assert contents(again) == wanted
     assert again.digest_leaves() == rebuild(again)
 

@@ -10,13 +10,14 @@ from pathlib import Path
 import pytest
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support import eventually
 
 
-def small(path: Path | str = "store", **settings: object) -> everwrite.Database:
+def small(path: Path | str = "store", **settings: object) -> Database:
     settings = {"files": MemoryFiles(), "background": False, "memtable_bytes": 1 << 14} | settings
-    return everwrite.open(path, "os", **settings)  # type: ignore[arg-type]
+    return open_database(path, "os", **settings)  # type: ignore[arg-type]
 
 
 def tables_in(path: Path) -> int:
@@ -113,7 +114,7 @@ def test_expiry_is_as_of_its_moment() -> None:
 
 @pytest.mark.slow
 def test_files_of_merged_tables_live_as_long_as_it(tmp_path: Path) -> None:
-    db = everwrite.open(tmp_path, "os", memtable_bytes=1 << 16, background=False)
+    db = open_database(tmp_path, "os", memtable_bytes=1 << 16, background=False)
     for i in range(3000):
         db[b"%d" % i] = b"old" * 10
     first, second = db.snapshot(), db.snapshot()
@@ -132,7 +133,7 @@ def test_files_of_merged_tables_live_as_long_as_it(tmp_path: Path) -> None:
 
 
 def test_one_that_is_dropped_lets_go(tmp_path: Path) -> None:
-    db = everwrite.open(tmp_path, "os", memtable_bytes=1 << 16, background=False)
+    db = open_database(tmp_path, "os", memtable_bytes=1 << 16, background=False)
     for round_ in range(2):
         for i in range(3000):
             db[b"%d" % i] = b"%d" % round_ * 30
@@ -144,7 +145,7 @@ def test_one_that_is_dropped_lets_go(tmp_path: Path) -> None:
 
 
 def test_closing_the_store_closes_it(tmp_path: Path) -> None:
-    db = everwrite.open(tmp_path, "os")
+    db = open_database(tmp_path, "os")
     db[b"k"] = b"v"
     with db.snapshot() as snapshot:
         assert snapshot[b"k"] == b"v"
@@ -159,7 +160,7 @@ def test_closing_the_store_closes_it(tmp_path: Path) -> None:
         db.snapshot()
     assert "closed" in repr(snapshot)
     # It must not have kept what a new opening needs.
-    with everwrite.open(tmp_path, "os") as again:
+    with open_database(tmp_path, "os") as again:
         assert dict(again) == {b"k": b"v"}
 
 
@@ -174,7 +175,7 @@ def test_one_of_an_empty_store_stays_empty() -> None:
 
 @pytest.mark.slow
 def test_many_make_few_tables_and_hold_up_nobody(tmp_path: Path) -> None:
-    db = everwrite.open(tmp_path, "os")
+    db = open_database(tmp_path, "os")
     kept = []
     for i in range(5000):
         db[b"%d" % (i % 100)] = b"%d" % i
@@ -188,14 +189,14 @@ def test_many_make_few_tables_and_hold_up_nobody(tmp_path: Path) -> None:
         assert snapshot[b"%d" % (i % 100)] == b"%d" % i
         assert len(snapshot) == min(i + 1, 100)
     db.close()
-    with everwrite.open(tmp_path, "os") as again:
+    with open_database(tmp_path, "os") as again:
         assert len(again) == 100
 
 
 def test_a_group_is_in_it_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
     """A writer moves amounts between fields of one map, and between keys by batches; sums stay equal."""
-    db = everwrite.open(tmp_path / "a", "os", memtable_bytes=1 << 16)
-    other = everwrite.open(tmp_path / "b", "os")
+    db = open_database(tmp_path / "a", "os", memtable_bytes=1 << 16)
+    other = open_database(tmp_path / "b", "os")
     stop = threading.Event()
     failures: list[BaseException] = []
 
@@ -235,7 +236,7 @@ def test_a_group_is_in_it_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_in_the_child_of_a_fork_it_is_closed(tmp_path: Path) -> None:
-    db = everwrite.open(tmp_path, "os")
+    db = open_database(tmp_path, "os")
     db[b"k"] = b"v"
     snapshot = db.snapshot()
     child = os.fork()

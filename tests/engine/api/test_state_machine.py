@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, initialize, invariant, rule
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.dictionary import FAR_SECONDS, Operation, Source, State, apply, apply_to, keys_of, read
 from tests.reference.history import History
@@ -32,7 +33,7 @@ SIZES = {"memtable_bytes": 1 << 12, "segment_bytes": 1 << 12, "log_keep_bytes": 
 def open_on(
     disk: MemoryFiles, now_ms: int, *, durability: str = "always", folder: str = "/data", **options: Any
 ) -> Any:
-    return everwrite.open(
+    return open_database(
         folder,
         durability,
         files=disk,

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.util.quantities import parse_duration, parse_size, to_seconds
 from everwrite.util.terminal import escape, escape_lines
 
@@ -39,7 +40,7 @@ def test_escaping_keeps_text_and_removes_controls():
 
 @pytest.mark.parametrize("ttl", [timedelta(minutes=5), "5m", 300])
 def test_ttls(tmp_path, ttl):
-    with everwrite.open(tmp_path, "os", now_ms=1_800_000_000_000, background=False) as db:
+    with open_database(tmp_path, "os", now_ms=1_800_000_000_000, background=False) as db:
         db.put(b"put", b"v", ttl=ttl)
         db.set(b"set").add(b"a")
         db.expire(b"set", ttl)
@@ -54,7 +55,7 @@ def test_ttls(tmp_path, ttl):
 
 def test_options(tmp_path):
     options = {"memtable_bytes": "64KB", "log_keep_seconds": timedelta(days=1), "max_clock_drift_ms": "2s"}
-    with everwrite.open(tmp_path, "Always", policies={b"cart:": "Siblings"}, **options) as db:
+    with open_database(tmp_path, "Always", policies={b"cart:": "Siblings"}, **options) as db:
         assert db.durability == "always"
     with pytest.raises(everwrite.ConfigError, match=r"memtable_bytes is '2s'; it must be .* 256MB"):
-        everwrite.open(tmp_path, memtable_bytes="2s")
+        open_database(tmp_path, memtable_bytes="2s")

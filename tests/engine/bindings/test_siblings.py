@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import everwrite
-from everwrite import Database
+from everwrite.api.database import Database
 from everwrite.bindings.discarded import notes_bytes, take_notes
 from everwrite.errors import Behind, ConfigError, NotAnIntegerError, SiblingsError, TooManySiblingsError, WrongTypeError
 from tests.reference.oracle import Effect

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import access
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support.sampling import examples
@@ -20,7 +21,7 @@ NOW = 1_800_000_000_000
 def small(files=None, number=1, **options):
     """A store on a disk in memory that flushes every few keys."""
     options = {"background": False, "memtable_bytes": 1 << 14, "now_ms": NOW, "store_id": number, **options}
-    return everwrite.open("/db", "os", files=files or MemoryFiles(), **options)
+    return open_database("/db", "os", files=files or MemoryFiles(), **options)
 
 
 def everything(db):
@@ -36,7 +37,7 @@ def everything(db):
 
 @pytest.fixture
 def db(tmp_path):
-    with everwrite.open(tmp_path / "db", durability="os") as opened:
+    with open_database(tmp_path / "db", durability="os") as opened:
         yield opened
 
 
@@ -295,7 +296,7 @@ def test_a_failed_batch_over_keys_in_table_files():
 
 def test_a_batch_is_one_frame_of_the_log_over_a_crash():
     files = MemoryFiles()
-    db = everwrite.open("/db", "always", files=files, background=False, now_ms=NOW)
+    db = open_database("/db", "always", files=files, background=False, now_ms=NOW)
     before = db.statistics()
     with db.batch() as batch:
         for i in range(100):
@@ -305,7 +306,7 @@ def test_a_batch_is_one_frame_of_the_log_over_a_crash():
     assert after["syncs"] == before["syncs"] + 1
     for seed in range(20):
         disk = files.copy()
-        dying = everwrite.open("/db", "os", files=disk, background=False, now_ms=NOW)
+        dying = open_database("/db", "os", files=disk, background=False, now_ms=NOW)
         with dying.batch() as batch:
             for i in range(100):
                 batch[b"%d" % i] = b"y" * 100
@@ -313,7 +314,7 @@ def test_a_batch_is_one_frame_of_the_log_over_a_crash():
         disk.crash(random.Random(seed))
         with pytest.raises(everwrite.StorageError):
             dying.close()
-        with everwrite.open("/db", "os", files=disk, background=False, now_ms=NOW) as again:
+        with open_database("/db", "os", files=disk, background=False, now_ms=NOW) as again:
             values = set(again.get_many(b"%d" % i for i in range(100)))
             assert len(values) == 1
             assert (values == {b"x" * 100}) == (len(again.set(b"s")) == 2)
@@ -323,7 +324,7 @@ def test_readers_never_see_a_part(tmp_path):
     rounds = 300
     faults: list[BaseException] = []
     done = threading.Event()
-    with everwrite.open(tmp_path / "db", durability="os", memtable_bytes=1 << 16) as db:
+    with open_database(tmp_path / "db", durability="os", memtable_bytes=1 << 16) as db:
         names = [b"%02d" % i for i in range(40)]
         db.put_many((name, b"0") for name in names)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.access import database_key_counts
 from everwrite.crdt.buckets import Buckets
 from everwrite.crdt.database_keys import database_of, database_pin, database_prefix, instance_id
@@ -43,7 +43,7 @@ def test_buckets_pins_and_counts_cover_regional_instances(tmp_path: Path) -> Non
     pinned, unpinned = PlacementRule(8, [database_pin(1)]), PlacementRule(8, [database_pin(2)])
     assert len({pinned.partition_of(key, 8) for key in keys}) == 1
     assert [unpinned.partition_of(key, 8) for key in keys] == [unpinned.partition_of(key[15:], 8) for key in keys]
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         db.update({east + b"k": b"v", west + b"k": b"v"})
         assert database_key_counts(db)[:3] == [0, 2, 0]
 
@@ -51,7 +51,7 @@ def test_buckets_pins_and_counts_cover_regional_instances(tmp_path: Path) -> Non
 @pytest.mark.slow
 def test_key_counts_follow_writes_replication_and_restarts(tmp_path: Path) -> None:
     expected = [1, 2, 1, *[0] * 13]
-    with everwrite.open(tmp_path / "a") as db, everwrite.open(tmp_path / "b") as other:
+    with open_database(tmp_path / "a") as db, open_database(tmp_path / "b") as other:
         for key in (b"k", ONE + b"k", ONE + b"k", ONE + b"gone", b"\0ew.once\0record"):
             db[key] = b"v"
         db.set(ONE + b"s").add(b"m")
@@ -60,7 +60,7 @@ def test_key_counts_follow_writes_replication_and_restarts(tmp_path: Path) -> No
         db[TWO + b"k"] = b"v"
         exchange(db, other)
         assert database_key_counts(db) == database_key_counts(other) == expected
-    with everwrite.open(tmp_path / "a") as db:
+    with open_database(tmp_path / "a") as db:
         assert database_key_counts(db) == expected
         assert db.key_count() == 5
 
@@ -86,7 +86,7 @@ def test_tags_and_pins_place_keys_in_every_database(database: int) -> None:
 
 
 def test_keys_are_counted_at_open_if_an_older_release_wrote_the_checkpoint(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         db.update(dict.fromkeys([b"k", ONE + b"k", ONE + b"gone", b"\0ew.once\0record", b"\0ew.other"], b"v"))
         del db[ONE + b"gone"]
         db.compact()
@@ -95,5 +95,5 @@ def test_keys_are_counted_at_open_if_an_older_release_wrote_the_checkpoint(tmp_p
     checkpoint = msgpack.unpackb(saved.checkpoint, strict_map_key=False)
     del checkpoint["reserved_keys"]
     path.write_bytes(manifest.encode(replace(saved, checkpoint=msgpack.packb(checkpoint))))
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         assert database_key_counts(db) == [2, 1, *[0] * 14]

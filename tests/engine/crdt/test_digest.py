@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.engine.crdt.test_join_laws import KEYS, START_MS, STEPS, Twins, joined, run
@@ -72,7 +72,7 @@ def test_stores_with_another_alive_state_have_another_digest(steps: list[tuple[i
 @pytest.mark.parametrize("stop", ["close", "crash"])
 def test_it_comes_back_from_checkpoint_and_log(stop: str) -> None:
     files = MemoryFiles()
-    db = everwrite.open("/data", files=files, background=False, now_ms=START_MS, memtable_bytes=16 << 10)
+    db = open_database("/data", files=files, background=False, now_ms=START_MS, memtable_bytes=16 << 10)
     for number in range(2000):
         key = b"%d" % (number % 500)
         if number % 3:
@@ -89,13 +89,13 @@ def test_it_comes_back_from_checkpoint_and_log(stop: str) -> None:
         db.close()
     else:
         files.crash()
-    again = everwrite.open("/data", files=files, background=False, now_ms=START_MS, memtable_bytes=16 << 10)
+    again = open_database("/data", files=files, background=False, now_ms=START_MS, memtable_bytes=16 << 10)
     assert again.digest_leaves() == wanted == rebuild(again)
     again.close()
 
 
 def test_neither_expiry_nor_the_moment_of_it_change_what_is_held(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a") as one, everwrite.open(tmp_path / "b") as other:
+    with open_database(tmp_path / "a") as one, open_database(tmp_path / "b") as other:
         one.put(b"k", b"v", ttl=10)
         before = one.digest()
         for batch in one.changes(other.applied):
@@ -112,7 +112,7 @@ def test_neither_expiry_nor_the_moment_of_it_change_what_is_held(tmp_path: Path)
 
 
 def test_tombstones_and_contexts_do_not_count(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a") as db:
+    with open_database(tmp_path / "a") as db:
         db[b"k"] = b"v"
         db.set(b"s").add(b"a", b"b")
         held = db.digest()

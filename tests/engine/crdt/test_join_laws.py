@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model import KeyState, join, normal
 from tests.reference.model_store import TICK, ModelStore
@@ -29,7 +29,7 @@ STORES = 3
 def open_engine(store_id: int, now_ms: int = START_MS) -> EngineStore:
     limit = REPRESENTATIONS[store_id % len(REPRESENTATIONS)]
     return EngineStore(
-        everwrite.open(
+        open_database(
             "/data",
             "os",
             files=MemoryFiles(),

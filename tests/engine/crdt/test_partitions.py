@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.batch import CHANGES, SELECTED, decode_batch, encode_batch
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.partitions import PartitionSet
@@ -57,7 +57,7 @@ def test_what_is_no_set_of_partitions_is_refused() -> None:
 
 
 def test_a_stream_of_some_partitions_brings_their_keys_and_moves_on_over_the_rest(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         wanted, unwanted = keys_in({3, 9}, 30), keys_in(set(range(16)) - {3, 9}, 100)
         for key in unwanted[:50] + wanted + unwanted[50:]:
             one[key] = key
@@ -76,7 +76,7 @@ def test_a_stream_of_some_partitions_brings_their_keys_and_moves_on_over_the_res
 
 
 def test_positions_pass_over_what_is_skipped_and_stay_there(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         (wanted,), unwanted = keys_in({0}, 1), keys_in({1}, 1)
         stream = one.open_stream({}, {one.store_id}, bitmap_of({0}), BITS)
         assert stream.next_batch() is None
@@ -95,13 +95,13 @@ def test_positions_pass_over_what_is_skipped_and_stay_there(tmp_path: Path) -> N
         assert decode_batch(batch).kind == CHANGES
         other.apply(batch)
         applied = dict(other.applied)
-    with everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "b", "os") as other:
         assert dict(other.applied) == applied
         assert dict(other) == {wanted: b"1"}
 
 
 def test_positions_are_told_together_when_empty_batches_are_not_asked_for(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         (wanted,), (unwanted,) = keys_in({0}, 1), keys_in({1}, 1)
         stream = one.open_stream({}, {one.store_id}, bitmap_of({0}), BITS)
         for _ in range(3):
@@ -132,7 +132,7 @@ def test_positions_are_told_together_when_empty_batches_are_not_asked_for(tmp_pa
 
 def test_a_log_that_was_filtered_is_not_passed_on_as_a_whole(tmp_path: Path) -> None:
     paths = (tmp_path / name for name in "abc")
-    one, other, third = (everwrite.open(path, "os") for path in paths)
+    one, other, third = (open_database(path, "os") for path in paths)
     with one, other, third:
         keys = keys_in({1}, 3) + keys_in({0}, 1) + keys_in({1}, 4)[3:] + keys_in({0}, 2)[1:]
         for key in keys:
@@ -150,7 +150,7 @@ def test_a_log_that_was_filtered_is_not_passed_on_as_a_whole(tmp_path: Path) -> 
 
 
 def test_a_batch_that_holds_less_than_it_announces_is_refused_unless_it_was_selected(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         one[keys_in({0}, 1)[0]] = b"1"
         one[keys_in({1}, 1)[0]] = b"2"
         one.commit()
@@ -161,7 +161,7 @@ def test_a_batch_that_holds_less_than_it_announces_is_refused_unless_it_was_sele
 
 
 def test_a_noted_gap_sends_those_to_a_resync_who_would_miss_something(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         one[b"k"] = b"1"
         one.note_gap(one.applied)
         one[b"k"] = b"2"
@@ -177,7 +177,7 @@ def test_a_noted_gap_sends_those_to_a_resync_who_would_miss_something(tmp_path: 
         one.commit()
         other.apply(one.open_stream(other.applied).next_batch() or b"")
         assert dict(other) == {b"k": b"3"}
-    with everwrite.open(tmp_path / "a", "os") as one:
+    with open_database(tmp_path / "a", "os") as one:
         # It says nothing of what this store holds itself.
         assert one.applied[one.origin] > applied[one.origin]
         one.note_gap({7: 1 << 60})

@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 import everwrite
-from everwrite import Database, GapError, ProtocolError
+from everwrite import GapError, ProtocolError
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import CHANGES, CLAIM, STATES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
 from everwrite.crdt.parts import PART_BYTES, as_body, split_state
@@ -24,7 +25,7 @@ NAME = b"x" * 1000
 
 
 def open_store(store_id: int, files: MemoryFiles | None = None) -> Database:
-    return everwrite.open(
+    return open_database(
         "/data", "os", files=files or MemoryFiles(), background=False, store_id=store_id, now_ms=NOW_MS
     )
 

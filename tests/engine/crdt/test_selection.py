@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import CHANGES, SELECTED, STATES, decode_batch, encode_batch
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.horizons import Horizon
@@ -44,8 +44,8 @@ def is_wanted(change: bytes, partitions: set[int]) -> bool:
     return key[0] != 2 or partition_of(key[1:], BITS) in partitions
 
 
-def opened(store_id: int) -> everwrite.Database:
-    return everwrite.open("/data", "os", files=MemoryFiles(), background=False, store_id=store_id)
+def opened(store_id: int) -> Database:
+    return open_database("/data", "os", files=MemoryFiles(), background=False, store_id=store_id)
 
 
 KEYS = [key for partition in range(6) for key in keys_in({partition}, 2)]

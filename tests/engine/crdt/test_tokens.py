@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.tokens import (
     ORIGINS_MAX,
     TOKENS_MAX,
@@ -119,7 +120,7 @@ def test_what_lacks_is_named() -> None:
 
 
 def test_contexts_are_found_in_questions(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a") as one, everwrite.open(tmp_path / "b") as other:
+    with open_database(tmp_path / "a") as one, open_database(tmp_path / "b") as other:
         one.put(b"k" * 300, b"v")
         first = one.last_timestamp
         everwrite.sync(one, other)

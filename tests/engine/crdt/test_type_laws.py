@@ -24,7 +24,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model import KeyState, join, normal
@@ -51,7 +51,7 @@ CASES: dict[str, tuple[Kind, ...]] = {kind.name.lower(): (kind,) for kind in OF_
 
 def open_store(number: int, now_ms: int, pack_bytes: int | None) -> EngineStore:
     return EngineStore(
-        everwrite.open(
+        open_database(
             "/data",
             "os",
             files=MemoryFiles(),

@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.feed.cursor import Remainder, Shard, decode_cursor, encode_cursor, join_shards
 from tests.support import ROOT, native
@@ -224,10 +225,10 @@ def test_the_cursor_passes_only_events_that_were_returned(db):
 
 
 def test_a_cursor_survives_a_restart(tmp_path):
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         cursor = db.watch().cursor
         db[b"k"] = b"v"
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         feed = db.watch(cursor=cursor)
         assert next(feed).value == b"v"
     with pytest.raises(everwrite.ClosedError):

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.backup import MARKER, BackupInfo, decode_marker, encode_marker
 from everwrite.tools.doctor import salvage
@@ -19,7 +20,7 @@ from everwrite.util.checksum import checksum
 from tests.support import eventually
 
 
-def fill(db: everwrite.Database) -> dict[bytes, object]:
+def fill(db: Database) -> dict[bytes, object]:
     """Something of every type; what a database with the same content shows."""
     for i in range(2000):
         db[b"key %d" % i] = b"value %d" % i * 3
@@ -47,7 +48,7 @@ def fill(db: everwrite.Database) -> dict[bytes, object]:
     return content(db)
 
 
-def content(db: everwrite.Database) -> dict[bytes, object]:
+def content(db: Database) -> dict[bytes, object]:
     return {
         b"pairs": dict(db.scan()),
         b"set": sorted(db.set(b"set")),
@@ -67,7 +68,7 @@ def content(db: everwrite.Database) -> dict[bytes, object]:
 
 @pytest.mark.parametrize("memtable_bytes", [1 << 14, 64 << 20])
 def test_restored_it_holds_the_same_as_a_new_origin(memtable_bytes: int, tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os", memtable_bytes=memtable_bytes, background=False) as db:
+    with open_database(tmp_path / "db", "os", memtable_bytes=memtable_bytes, background=False) as db:
         held = fill(db)
         info = db.backup(tmp_path / "backup")
         db[b"later"] = b"not in it"
@@ -76,7 +77,7 @@ def test_restored_it_holds_the_same_as_a_new_origin(memtable_bytes: int, tmp_pat
             (tmp_path / "backup" / MARKER).stat().st_size
         )
         assert everwrite.restore(tmp_path / "backup", tmp_path / "restored") == info
-        with everwrite.open(tmp_path / "restored") as restored:
+        with open_database(tmp_path / "restored") as restored:
             assert content(restored) == held
             assert restored.origin != db.origin
             assert restored.verify().ok
@@ -88,15 +89,15 @@ def test_restored_it_holds_the_same_as_a_new_origin(memtable_bytes: int, tmp_pat
             assert content(restored) == content(db)
             assert db[b"mine"] == b"1"
             assert restored[b"later"] == b"not in it"
-        with everwrite.open(tmp_path / "restored") as restored:
+        with open_database(tmp_path / "restored") as restored:
             assert restored.key_count() == db.key_count()
 
 
 def test_opened_as_it_stands_it_is_a_store_of_its_own(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os") as db:
+    with open_database(tmp_path / "db", "os") as db:
         held = fill(db)
         db.backup(tmp_path / "backup")
-        with everwrite.open(tmp_path / "backup") as other:
+        with open_database(tmp_path / "backup") as other:
             assert content(other) == held
             assert other.origin != db.origin
             other[b"mine"] = b"1"
@@ -106,27 +107,27 @@ def test_opened_as_it_stands_it_is_a_store_of_its_own(tmp_path: Path) -> None:
 
 
 def test_of_an_empty_store(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db") as db:
+    with open_database(tmp_path / "db") as db:
         seen: list[tuple[int, int]] = []
         db.backup(tmp_path / "backup", progress=lambda done, total: seen.append((done, total)))
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
-    with everwrite.open(tmp_path / "restored") as restored:
+    with open_database(tmp_path / "restored") as restored:
         assert len(restored) == 0
         restored[b"k"] = b"v"
-    with everwrite.open(tmp_path / "restored") as restored:
+    with open_database(tmp_path / "restored") as restored:
         assert dict(restored) == {b"k": b"v"}
 
 
 @pytest.mark.slow
 def test_of_a_store_with_a_cut_log(tmp_path: Path) -> None:
-    with everwrite.open(
+    with open_database(
         tmp_path / "db", "os", memtable_bytes=1 << 14, log_keep_bytes=1, segment_bytes=4096, background=False
     ) as db:
         held = fill(db)
         assert db.stats()["log_start"] > 0
         db.backup(tmp_path / "backup")
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
-    with everwrite.open(tmp_path / "restored") as restored, everwrite.open(tmp_path / "empty") as empty:
+    with open_database(tmp_path / "restored") as restored, open_database(tmp_path / "empty") as empty:
         assert content(restored) == held
         # No log reaches back: whole states go.
         for batch in restored.changes({}):
@@ -136,22 +137,22 @@ def test_of_a_store_with_a_cut_log(tmp_path: Path) -> None:
 
 def test_in_memory_files() -> None:
     files = MemoryFiles()
-    with everwrite.open("db", files=files, background=False) as db:
+    with open_database("db", files=files, background=False) as db:
         held = fill(db)
         db.backup("backup")
         everwrite.restore("backup", "restored", files=files)
-        with everwrite.open("restored", files=files, background=False) as restored:
+        with open_database("restored", files=files, background=False) as restored:
             assert content(restored) == held
             assert restored.origin != db.origin
     # All of it must be durable when `restore` and `backup` return.
     files.crash()
-    with everwrite.open("restored", files=files, background=False) as restored:
+    with open_database("restored", files=files, background=False) as restored:
         assert content(restored)[b"digest"] == held[b"digest"]
 
 
 @pytest.mark.slow
 def test_taken_while_threads_write_it_holds_a_prefix_of_the_history(tmp_path: Path) -> None:
-    db = everwrite.open(tmp_path / "db", "os", memtable_bytes=1 << 17, log_keep_bytes=1 << 18, segment_bytes=1 << 16)
+    db = open_database(tmp_path / "db", "os", memtable_bytes=1 << 17, log_keep_bytes=1 << 18, segment_bytes=1 << 16)
     order = threading.Lock()
     stop = threading.Event()
     written = 0
@@ -191,7 +192,7 @@ def test_taken_while_threads_write_it_holds_a_prefix_of_the_history(tmp_path: Pa
     db.close()
     for number, (before, after) in enumerate(taken):
         everwrite.restore(tmp_path / f"backup {number}", tmp_path / f"restored {number}")
-        with everwrite.open(tmp_path / f"restored {number}") as restored:
+        with open_database(tmp_path / f"restored {number}") as restored:
             keys = [key for key in restored if key != b"newest"]
             assert keys == [b"%08d" % i for i in range(len(keys))]
             assert before <= len(keys) <= after + 1
@@ -203,7 +204,7 @@ def test_taken_while_threads_write_it_holds_a_prefix_of_the_history(tmp_path: Pa
 
 
 def test_progress_rises_to_the_total(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
+    with open_database(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
         fill(db)
         for call in (
             lambda progress: db.backup(tmp_path / "backup", progress=progress),
@@ -220,7 +221,7 @@ def test_a_progress_that_raises_leaves_nothing(tmp_path: Path) -> None:
     def stop(done: int, total: int) -> None:
         raise KeyboardInterrupt
 
-    with everwrite.open(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
+    with open_database(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
         fill(db)
         with pytest.raises(KeyboardInterrupt):
             db.backup(tmp_path / "backup", progress=stop)
@@ -235,7 +236,7 @@ def test_what_can_not_be_done_says_why_and_changes_nothing(tmp_path: Path) -> No
     (tmp_path / "file").write_bytes(b"")
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "x").write_bytes(b"x")
-    with everwrite.open(tmp_path / "db", "os") as db:
+    with open_database(tmp_path / "db", "os") as db:
         db[b"k"] = b"v"
         for name in ("file", "full", "db"):
             with pytest.raises(everwrite.BackupError, match=r"exists.*name a new directory"):
@@ -257,7 +258,7 @@ def test_what_can_not_be_done_says_why_and_changes_nothing(tmp_path: Path) -> No
 
 
 def test_damage_of_a_backup_is_named_and_nothing_is_restored(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
+    with open_database(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
         fill(db)
         info = db.backup(tmp_path / "backup")
     assert len(info.files) > 4
@@ -278,7 +279,7 @@ def test_damage_of_a_backup_is_named_and_nothing_is_restored(tmp_path: Path) -> 
 
 
 def test_a_damaged_store_is_not_backed_up(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
+    with open_database(tmp_path / "db", "os", memtable_bytes=1 << 16, background=False) as db:
         fill(db)
         table = max((tmp_path / "db" / "tables").glob("*.table"))
         whole = table.read_bytes()
@@ -294,7 +295,7 @@ def test_a_damaged_store_is_not_backed_up(tmp_path: Path) -> None:
 @pytest.mark.parametrize("operation", ["open", "write", "sync", "rename", "sync_dir"])
 def test_a_failing_disk_leaves_no_backup_and_a_store_that_works(operation: str) -> None:
     files = MemoryFiles()
-    db = everwrite.open("db", "os", files=files, background=False, memtable_bytes=1 << 15)
+    db = open_database("db", "os", files=files, background=False, memtable_bytes=1 << 15)
     fill(db)
     skip = 0
     while True:
@@ -311,12 +312,12 @@ def test_a_failing_disk_leaves_no_backup_and_a_store_that_works(operation: str) 
     files.heal()
     assert skip > 0
     everwrite.restore("backup", "restored", files=files)
-    with everwrite.open("restored", files=files, background=False) as restored:
+    with open_database("restored", files=files, background=False) as restored:
         assert restored[b"goes on"] == b"%d" % (skip - 1)
 
 
 def test_a_marker_is_checked_in_every_byte(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os") as db:
+    with open_database(tmp_path / "db", "os") as db:
         info = db.backup(tmp_path / "backup")
     marker = (tmp_path / "backup" / MARKER).read_bytes()
     assert decode_marker(marker, "x") == info
@@ -336,8 +337,8 @@ def test_a_marker_is_checked_in_every_byte(tmp_path: Path) -> None:
 
 def node_directory(path: Path) -> dict[str, bytes]:
     """Make a store with the files of a node beside it. Returns these, apart from the conflict journal."""
-    everwrite.open(path, "os").close()
-    with everwrite.open(path / "conflicts", "os") as journal:
+    open_database(path, "os").close()
+    with open_database(path / "conflicts", "os") as journal:
         journal[b"loser"] = b"value"
     state = {name: name.encode() for name in ("ring", "ring-votes", "config-votes", "missed", "bootstrap")}
     for name, data in state.items():
@@ -347,13 +348,13 @@ def node_directory(path: Path) -> dict[str, bytes]:
 
 def test_backup_and_salvage_keep_the_state_of_a_node(tmp_path: Path) -> None:
     state = node_directory(tmp_path / "db")
-    with everwrite.open(tmp_path / "db", "os") as db:
+    with open_database(tmp_path / "db", "os") as db:
         db.backup(tmp_path / "backup")
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
     salvage(tmp_path / "db", tmp_path / "salvaged")
     for copy in (tmp_path / "restored", tmp_path / "salvaged"):
         assert {name: (copy / name).read_bytes() for name in state} == state
-        with everwrite.open(copy / "conflicts", "os", create=False) as journal:
+        with open_database(copy / "conflicts", "os", create=False) as journal:
             assert dict(journal) == {b"loser": b"value"}
 
     (tmp_path / "backup" / "ring").write_bytes(b"gnir")
@@ -364,7 +365,7 @@ def test_backup_and_salvage_keep_the_state_of_a_node(tmp_path: Path) -> None:
 
 def test_a_journal_in_use_is_left_out_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     node_directory(tmp_path / "db")
-    with everwrite.open(tmp_path / "db", "os") as db, everwrite.open(tmp_path / "db" / "conflicts", "os"):
+    with open_database(tmp_path / "db", "os") as db, open_database(tmp_path / "db" / "conflicts", "os"):
         names = db.backup(tmp_path / "backup").files
     assert ("ring" in names, "conflicts/IDENTITY" in names) == (True, False)
     assert "the conflict journal is not copied" in caplog.text
@@ -383,7 +384,7 @@ def test_stores_and_their_copies_are_private_whatever_the_umask(tmp_path: Path, 
     try:
         for folder in existing:
             folder.mkdir(0o755)
-        with everwrite.open(tmp_path / "store", "os") as db:
+        with open_database(tmp_path / "store", "os") as db:
             db[b"login"] = b"secret"
             db.backup(tmp_path / "backup")
         everwrite.restore(tmp_path / "backup", tmp_path / "restored")

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import access
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.partitions import PartitionSet
@@ -33,7 +33,7 @@ EVERYTHING = PartitionSet(b"\xff\xff", 4)
 def new_store():
     with ExitStack() as opened:
         yield lambda: opened.enter_context(
-            everwrite.open(
+            open_database(
                 "store", "os", files=MemoryFiles(), background=False, now_ms=START_MS, max_clock_drift_ms=10**6,
                 segment_bytes=4096,
             )

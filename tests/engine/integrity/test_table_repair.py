@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import access
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.horizons import Horizon
@@ -35,7 +35,7 @@ NOW_MS = 1_700_000_000_000
 
 
 def open_store(files, store_id, table_bytes=None):
-    return everwrite.open(
+    return open_database(
         "/data", files=files, background=False, store_id=store_id, now_ms=NOW_MS, segment_bytes=1 << 16,
         mapped_reads=False, block_cache_bytes=0, table_bytes=table_bytes,
         pack_bytes=100,  # some collections are packed, and others spill
@@ -458,7 +458,7 @@ def test_a_damaged_log_is_flushed_once_its_writes_are_committed(files, peer, rol
 
 
 def test_a_rollback_does_not_wait_for_the_merge_of_a_repair(tmp_path):
-    with everwrite.open(tmp_path / "data") as db, ThreadPoolExecutor(1) as pool:
+    with open_database(tmp_path / "data") as db, ThreadPoolExecutor(1) as pool:
         writes, void = OrderedWrites(db), (db.origin, 0, 2**64 - 1, b"\xff")
         writes.set_ordering(True)
         db[b"key"] = b"void"

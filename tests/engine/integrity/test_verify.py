@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import Database, open_database
 from tests.engine.integrity.test_backup import fill
 
 
-def everything(path: Path, **settings: object) -> everwrite.Database:
+def everything(path: Path, **settings: object) -> Database:
     settings = {"memtable_bytes": 1 << 16, "background": False, "segment_bytes": 1 << 14} | settings
-    db = everwrite.open(path, "os", **settings)  # type: ignore[arg-type]
+    db = open_database(path, "os", **settings)  # type: ignore[arg-type]
     fill(db)
     return db
 
@@ -39,7 +39,7 @@ def test_a_whole_store_has_no_damage(tmp_path: Path) -> None:
 
 
 def test_of_an_empty_store(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         assert db.verify().ok
 
 
@@ -79,7 +79,7 @@ def test_a_missing_table_is_named(tmp_path: Path) -> None:
 
 
 def test_it_runs_beside_writers(tmp_path: Path) -> None:
-    db = everwrite.open(tmp_path, "os", memtable_bytes=1 << 16, segment_bytes=1 << 16, log_keep_bytes=1 << 17)
+    db = open_database(tmp_path, "os", memtable_bytes=1 << 16, segment_bytes=1 << 16, log_keep_bytes=1 << 17)
     stop = threading.Event()
     failures: list[BaseException] = []
 
@@ -128,5 +128,5 @@ def test_compact_leaves_one_table_and_little_log(tmp_path: Path) -> None:
         assert db.stats()["log_bytes"] < 1 << 15
         assert dict(db) == held
         assert db.verify().ok
-    with everwrite.open(tmp_path) as again:
+    with open_database(tmp_path) as again:
         assert dict(again) == held

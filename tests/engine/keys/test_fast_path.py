@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import access, siblings
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.crdt.parts import as_body
@@ -40,7 +41,7 @@ STEPS = st.one_of(
 
 
 def small(number):
-    return everwrite.open(
+    return open_database(
         "/db", "os", files=MemoryFiles(), background=False, memtable_bytes=1 << 14, now_ms=NOW, store_id=number
     )
 

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings import stream_access
 from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.errors import NotAnIntegerError
@@ -229,7 +228,7 @@ def test_freeing_goes_on_after_a_restart(kind: Kind) -> None:
         del db[b"k"]
         db.free_deleted(300)
         db.compact()
-    with everwrite.open("/data", "os", background=False, files=files) as db:
+    with open_database("/data", "os", background=False, files=files) as db:
         assert kind.read(db) == []
         assert db.free_deleted(3 * SIZE) == kind.entries - 300
         assert_sound(db)

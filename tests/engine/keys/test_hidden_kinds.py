@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everwrite import Database
+from everwrite.api.database import Database
 from everwrite.bindings import stream_access
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import Discarded, take_notes

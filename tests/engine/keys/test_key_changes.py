@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.keys.changes.change_cursor import ChangeCursor
 from everwrite.replica.log.ordered_writes import OrderedWrites
@@ -14,7 +15,7 @@ from tests.simulation.checkers.shadow import Shadow
 
 
 def open_store(store_id=1, durability="os"):
-    return everwrite.open("/data", durability, files=MemoryFiles(), background=False, store_id=store_id)
+    return open_database("/data", durability, files=MemoryFiles(), background=False, store_id=store_id)
 
 
 def named(cursor, limit=4096):

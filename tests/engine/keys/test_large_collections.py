@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 
 SMALL, LARGE = 100, 1_000_000
 CHUNK = 5_000
@@ -79,7 +78,7 @@ CASES: dict[str, tuple[Fill, dict[str, Operation]]] = {
 @pytest.fixture
 def db(tmp_path: Path) -> Iterator[Database]:
     # Small enough that all but the newest elements lie in tables.
-    with everwrite.open(tmp_path, "os", memtable_bytes=1 << 20, background=False) as opened:
+    with open_database(tmp_path, "os", memtable_bytes=1 << 20, background=False) as opened:
         yield opened
 
 

@@ -12,8 +12,7 @@ from random import Random
 
 import pytest
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support.stores import exchange, open_store
 
@@ -81,7 +80,7 @@ def test_it_is_read_back_here_after_a_crash_and_elsewhere(write: Callable[[Datab
     files = MemoryFiles()
     value = value_of(size)
     with open_store(2) as other:
-        with everwrite.open("/data", "always", files=files, background=False, store_id=1) as db:
+        with open_database("/data", "always", files=files, background=False, store_id=1) as db:
             write(db, value)
             assert db[b"k"] == value
             exchange(db, other)
@@ -90,7 +89,7 @@ def test_it_is_read_back_here_after_a_crash_and_elsewhere(write: Callable[[Datab
             held = dict(db.items())
             files = files.copy()
         files.crash()
-        with everwrite.open("/data", "always", files=files, background=False, store_id=1) as db:
+        with open_database("/data", "always", files=files, background=False, store_id=1) as db:
             assert dict(db.items()) == held
             assert db.digest() == other.digest()
             assert db.verify().ok
@@ -142,12 +141,12 @@ def data_bytes() -> int:
 def write_within(case: str, path: str) -> None:
     """Write a value of 64 MiB with room for one copy of it in memory. Raises MemoryError when that isn't enough."""
     value = value_of(SIZE)
-    with everwrite.open(path, "os", background=False, store_id=1, memtable_bytes=1 << 30) as db:
+    with open_database(path, "os", background=False, store_id=1, memtable_bytes=1 << 30) as db:
         db[b"small"] = b"1"
         if case == "replace":
             db[b"k"] = value[::-1]
         if case == "apply":
-            with everwrite.open(f"{path}-peer", "os", background=False, store_id=2, memtable_bytes=1 << 30) as peer:
+            with open_database(f"{path}-peer", "os", background=False, store_id=2, memtable_bytes=1 << 30) as peer:
                 peer[b"k"] = value
                 batches = list(peer.changes({}))
         _, hard = resource.getrlimit(resource.RLIMIT_DATA)

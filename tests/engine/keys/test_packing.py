@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.json_access import Documents
 from everwrite.errors import ConfigError
 from everwrite.storage import manifest
@@ -106,20 +106,20 @@ def test_compaction_collects_the_floors_in_a_pack():
 
 
 def test_a_store_keeps_the_released_format_until_it_is_opened_with_packing(tmp_path):
-    everwrite.open(path := tmp_path / "store", "os", pack_bytes=0).close()
+    open_database(path := tmp_path / "store", "os", pack_bytes=0).close()
     salvage(path, tmp_path / "salvaged")
     assert version(tmp_path / "salvaged") == 1
-    with everwrite.open(path, "os", pack_bytes=0) as db:
+    with open_database(path, "os", pack_bytes=0) as db:
         db.set(b"old").add(b"a")
         assert entries(db) == 2
         db.compact()
         assert version(path) == 1
-    with everwrite.open(path, "os", table_bytes=0) as db:
+    with open_database(path, "os", table_bytes=0) as db:
         db.set(b"new").add(b"a")
         db.backup(tmp_path / "backup")
         db.compact()
     assert version(path) == version(tmp_path / "backup") == 2
-    with everwrite.open(path, "os", pack_bytes=0) as db:
+    with open_database(path, "os", pack_bytes=0) as db:
         db.set(b"new").add(b"b")
         assert (entries(db), set(db.set(b"new")), set(db.set(b"old"))) == (3, {b"a", b"b"}, {b"a"})
         db.compact()
@@ -127,9 +127,9 @@ def test_a_store_keeps_the_released_format_until_it_is_opened_with_packing(tmp_p
 
 
 def test_an_embedded_store_migrates_when_it_is_opened(tmp_path):
-    with everwrite.open(tmp_path, "os", pack_bytes=0) as db:
+    with open_database(tmp_path, "os", pack_bytes=0) as db:
         db.set(b"old").add(b"a")
-    with everwrite.open(tmp_path, "os") as db:
+    with open_database(tmp_path, "os") as db:
         db.set(b"new").add(b"a")
         assert entries(db) == 2, "the replay packs too"
         db.compact()
@@ -142,7 +142,7 @@ def test_a_negative_limit_is_refused():
 
 
 def test_salvage_finds_spilled_elements_behind_an_older_packed_head(tmp_path):
-    with everwrite.open(path := tmp_path / "store", "os", background=False) as db:
+    with open_database(path := tmp_path / "store", "os", background=False) as db:
         db.set(b"k").add(b"first")
         db[b"ballast"] = Random(1).randbytes(100_000)
         db.compact()
@@ -154,5 +154,5 @@ def test_salvage_finds_spilled_elements_behind_an_older_packed_head(tmp_path):
     newest.write_bytes(data)
     shutil.rmtree(path / "wal")
     salvage(path, tmp_path / "new")
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert {b"first", b"999"} < set(db.set(b"k")) < {b"first", *names(2000)}

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.errors import ProtocolError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
@@ -36,7 +36,7 @@ VISITS_MAX = 3 * 128 + 10
 
 def open_on(files: MemoryFiles, number: int = 1, **options: Any) -> Database:
     settings = {"memtable_bytes": 1 << 16, "segment_bytes": 1 << 16, "now_ms": START_MS} | options
-    return everwrite.open("/data", "os", files=files, background=False, store_id=number, **settings)  # type: ignore[arg-type]
+    return open_database("/data", "os", files=files, background=False, store_id=number, **settings)  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -331,7 +331,7 @@ def test_a_backup_has_it(files: MemoryFiles, db: Database) -> None:
     assert db.sorted_set(BOARD).rank(member(2500)) == 2500
     db.backup("/backup")
     everwrite.restore("/backup", "/restored", files=files)
-    with everwrite.open("/restored", "os", files=files, background=False) as restored:
+    with open_database("/restored", "os", files=files, background=False) as restored:
         assert restored.sorted_set(BOARD).at(2500) == (member(2500), 625.0)
         assert restored.stats()["rank_indexes_made"] == 0
         assert restored.verify().ok
@@ -339,7 +339,7 @@ def test_a_backup_has_it(files: MemoryFiles, db: Database) -> None:
 
 def test_a_salvaged_store_makes_its_own(tmp_path: Path) -> None:
     """The damaged table may have held a part of the index."""
-    with everwrite.open(tmp_path / "db", "os", background=False, memtable_bytes=1 << 18) as db:
+    with open_database(tmp_path / "db", "os", background=False, memtable_bytes=1 << 18) as db:
         fill(db, range(3000))
         assert db.sorted_set(BOARD).rank(member(2000)) == 2000
         fill(db, range(3000, 6000))
@@ -352,7 +352,7 @@ def test_a_salvaged_store_makes_its_own(tmp_path: Path) -> None:
     damaged[len(damaged) // 2] ^= 1
     table.write_bytes(damaged)
     salvage(tmp_path / "db", tmp_path / "new")
-    with everwrite.open(tmp_path / "new", background=False) as db:
+    with open_database(tmp_path / "new", background=False) as db:
         assert db.verify().ok
         # The log has all that the table has lost.
         assert list(db.sorted_set(BOARD).items()) == left

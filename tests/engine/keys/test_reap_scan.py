@@ -10,8 +10,7 @@ from random import Random
 
 import pytest
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.keys.ttl.expiry import ReapScan
 from tests.support.native import FaultyFiles
@@ -20,7 +19,7 @@ START_MS = 1_800_000_000_000
 
 
 def open_store() -> Database:
-    return everwrite.open("/data", "os", files=MemoryFiles(), background=False, now_ms=START_MS)
+    return open_database("/data", "os", files=MemoryFiles(), background=False, now_ms=START_MS)
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import discarded, siblings
 from everwrite.errors import EverwriteError, JsonError
 from everwrite.fs.memory_files import MemoryFiles
@@ -387,7 +387,7 @@ def test_a_store_with_yielding_writes_has_a_newer_manifest(three, tmp_path, kind
     home = three[0]
     with ordered(home):
         WRITERS[kind](home, KEY, 1)
-    with everwrite.open(tmp_path, "os", background=False, now_ms=START_MS) as replica:
+    with open_database(tmp_path, "os", background=False, now_ms=START_MS) as replica:
         send(home, replica)
     path = tmp_path / "tables" / "manifest"
     assert manifest.decode(path.read_bytes(), str(path)).version == manifest.VERSION_YIELDING

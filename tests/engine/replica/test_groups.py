@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-import everwrite
-from everwrite import Database, ProtocolError
+from everwrite import ProtocolError
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
 from everwrite.fs.memory_files import MemoryFiles
@@ -20,7 +20,7 @@ KEYS = [b"k%d" % number for number in range(5)]
 
 
 def open_store(store_id: int, files: MemoryFiles | None = None) -> Database:
-    return everwrite.open(
+    return open_database(
         "/data", "os", files=files or MemoryFiles(), background=False, store_id=store_id, now_ms=NOW_MS
     )
 

@@ -5,7 +5,7 @@ import shutil
 import msgpack
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.identity import Identity, NodeStart, PeerAnswers, next_identity, rollback_name
 from tests.support import data_directories
@@ -20,7 +20,7 @@ def confirm(origin, timestamp):
 
 def start(files, now_ms, ask_peers=no_answers):
     """Run a node's store once, and return its origin."""
-    with everwrite.open("/data", files=files, background=False, now_ms=now_ms, ask_peers=ask_peers) as store:
+    with open_database("/data", files=files, background=False, now_ms=now_ms, ask_peers=ask_peers) as store:
         store[b"key"] = b"value"
         return store.origin
 
@@ -43,7 +43,7 @@ def test_clones_of_a_store_that_was_restarted_often_get_different_origins():
 
 def test_a_start_outranks_the_origin_that_peers_have_shown():
     files = MemoryFiles()
-    with everwrite.open("/data", files=files, background=False, ask_peers=no_answers) as store:
+    with open_database("/data", files=files, background=False, ask_peers=no_answers) as store:
         shown = store.origin + 5000
         store.system_set(rollback_name(store.store_id), msgpack.packb(shown))
     assert shown < start(files, START_MS) <= shown + 256
@@ -74,7 +74,7 @@ def test_a_crash_loop_skips_no_incarnations(ask_peers, writes):
     files, origins = MemoryFiles(), []
     for number in range(12):
         now_ms = START_MS + 5000 * number
-        with everwrite.open("/data", files=files, background=False, now_ms=now_ms, ask_peers=ask_peers) as store:
+        with open_database("/data", files=files, background=False, now_ms=now_ms, ask_peers=ask_peers) as store:
             if writes:
                 store[b"key"] = b"value"
             origins.append(store.origin)
@@ -92,43 +92,43 @@ def test_the_upper_half_of_the_incarnations_is_used_one_by_one(incarnation, expe
 @pytest.mark.parametrize("ask_peers", [None, no_answers])
 def test_a_moved_volume_of_a_node_keeps_its_store_and_a_copy_does_not(tmp_path, ask_peers):
     data = tmp_path / "data"
-    with everwrite.open(data, "os", ask_peers=ask_peers) as store:
+    with open_database(data, "os", ask_peers=ask_peers) as store:
         origin = store.origin
     (data / "features").touch()  # an offline tool recognizes a node's directory by its files
     data_directories.reattach(data)
     shutil.copytree(data, tmp_path / "copy")
-    with everwrite.open(data, "os", ask_peers=ask_peers) as store:
+    with open_database(data, "os", ask_peers=ask_peers) as store:
         assert (store.store_id, store.predecessor.origin, store.predecessor.clean) == (origin >> 16, origin, True)
         assert store.origin > origin
-    with everwrite.open(tmp_path / "copy", "os", ask_peers=ask_peers) as copy:
+    with open_database(tmp_path / "copy", "os", ask_peers=ask_peers) as copy:
         assert copy.store_id != origin >> 16
 
 
 def test_an_embedded_store_on_another_device_may_be_a_clone(tmp_path):
-    with everwrite.open(tmp_path, "os") as store:
+    with open_database(tmp_path, "os") as store:
         store[b"key"], store_id = b"value", store.store_id
     data_directories.reattach(tmp_path)
-    with everwrite.open(tmp_path, "os") as store:
+    with open_database(tmp_path, "os") as store:
         assert (store.store_id != store_id, store[b"key"]) == (True, b"value")
 
 
 @pytest.mark.parametrize("crashed", [False, True])
 def test_a_start_without_a_write_leaves_no_trace(crashed):
     files = MemoryFiles()
-    with everwrite.open("/data", files=files, background=False, now_ms=START_MS, ask_peers=no_answers) as store:
+    with open_database("/data", files=files, background=False, now_ms=START_MS, ask_peers=no_answers) as store:
         store[b"key"] = b"value"
         running = files.copy()
     files, seen = running if crashed else files, set()
     for second in range(1, 4):
         now_ms = START_MS + 1000 * second
-        with everwrite.open("/data", files=files, background=False, now_ms=now_ms, ask_peers=no_answers) as store:
+        with open_database("/data", files=files, background=False, now_ms=now_ms, ask_peers=no_answers) as store:
             seen.add(store.predecessor)
     assert [each.clean for each in seen] == [not crashed]
 
 
 def test_a_clone_of_an_embedded_store_becomes_a_nodes_new_store(tmp_path):
-    with everwrite.open(tmp_path, "os") as store:
+    with open_database(tmp_path, "os") as store:
         store_id = store.store_id
     data_directories.reattach(tmp_path)
-    with everwrite.open(tmp_path, "os", ask_peers=no_answers) as store:
+    with open_database(tmp_path, "os", ask_peers=no_answers) as store:
         assert store.store_id != store_id

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import MAX_BATCH_BODY
 from everwrite.server.replication.protocol.wire import codec
 from everwrite.server.replication.protocol.wire.messages import Batch
@@ -17,17 +18,17 @@ VALUE_BYTES_MAX = 64 << 20
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[everwrite.Database]:
+def store(tmp_path: Path) -> Iterator[Database]:
     """An empty store."""
-    with everwrite.open(tmp_path / "store", durability="os") as store:
+    with open_database(tmp_path / "store", durability="os") as store:
         yield store
 
 
 @pytest.mark.soak
-def test_the_largest_value_reaches_another_store_in_frames(store: everwrite.Database, tmp_path: Path) -> None:
+def test_the_largest_value_reaches_another_store_in_frames(store: Database, tmp_path: Path) -> None:
     noise = random.Random(1).randbytes(VALUE_BYTES_MAX)
     store[b"one"] = noise
-    with everwrite.open(tmp_path / "other", durability="os") as other:
+    with open_database(tmp_path / "other", durability="os") as other:
         for batch in store.changes({}):
             assert codec.encode_frame(Batch(1, 1, 1, batch))
             other.apply(batch)
@@ -35,7 +36,7 @@ def test_the_largest_value_reaches_another_store_in_frames(store: everwrite.Data
 
 
 @pytest.mark.slow
-def test_an_update_over_the_limit_is_refused_and_changes_nothing(store: everwrite.Database) -> None:
+def test_an_update_over_the_limit_is_refused_and_changes_nothing(store: Database) -> None:
     store.map(b"map")[b"kept"] = b"as it was"
     before = store.applied[store.origin]
     largest = bytes(VALUE_BYTES_MAX)

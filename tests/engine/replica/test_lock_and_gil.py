@@ -8,13 +8,13 @@ import pytest
 # A process of its own, because the deadlock stops every Python thread.
 PROGRAM = """
 import faulthandler, sys, threading, time
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.replica.repair.read_repair import Conversation
 
 faulthandler.dump_traceback_later(30, exit=True)
 sys.setswitchinterval(1e-5)
-with everwrite.open("source", durability="os") as source, everwrite.open("db") as db:
+with open_database("source", durability="os") as source, open_database("db") as db:
     done = threading.Event()
 
     def take_snapshots():

@@ -11,13 +11,14 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite import ConfigError, Database, ProtocolError
+from everwrite import ConfigError, ProtocolError
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 
 
 @pytest.fixture
 def db() -> Database:
-    return everwrite.open("/data", "os", files=MemoryFiles(), background=False)
+    return open_database("/data", "os", files=MemoryFiles(), background=False)
 
 
 @pytest.mark.parametrize(
@@ -36,20 +37,20 @@ def test_a_size_that_can_t_be_is_named(tmp_path: Path, option: str, value: Any) 
     if (option, value) == ("log_keep_bytes", None):
         value = "None"  # None itself retains what members lack
     with pytest.raises(ConfigError, match=option):
-        everwrite.open(tmp_path / "db", **{option: value})
+        open_database(tmp_path / "db", **{option: value})
     assert not (tmp_path / "db").exists()
 
 
 def test_a_memory_table_without_room_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="memtable_bytes is 0; it must be at least 1,"):
-        everwrite.open(tmp_path / "db", memtable_bytes=0)
+        open_database(tmp_path / "db", memtable_bytes=0)
 
 
 def test_the_log_is_kept_no_longer_than_it_shall_be() -> None:
     options: dict[str, Any] = {"memtable_bytes": 1 << 14, "segment_bytes": 4096, "background": False}
     now_ms = 1_700_000_000_000
     for seconds, cut in ((0, False), (3600, True)):
-        with everwrite.open(
+        with open_database(
             "/data", "os", files=MemoryFiles(), now_ms=now_ms, log_keep_seconds=seconds, **options
         ) as db:
             for hour in range(4):
@@ -66,7 +67,7 @@ def test_the_log_is_kept_no_longer_than_it_shall_be() -> None:
 def test_a_relative_path_stays_where_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path)
-    with everwrite.open("db", "os", memtable_bytes=1 << 16) as db:
+    with open_database("db", "os", memtable_bytes=1 << 16) as db:
         monkeypatch.chdir(tmp_path / "elsewhere")
         for number in range(2000):
             db[b"%d" % number] = bytes(100)
@@ -74,16 +75,16 @@ def test_a_relative_path_stays_where_it_was(tmp_path: Path, monkeypatch: pytest.
         db.backup("copy")
         everwrite.restore("copy", "restored")
     assert not (tmp_path / "elsewhere" / "db").exists()
-    with everwrite.open(tmp_path / "db") as again, everwrite.open(tmp_path / "elsewhere" / "restored") as restored:
+    with open_database(tmp_path / "db") as again, open_database(tmp_path / "elsewhere" / "restored") as restored:
         assert len(again) == len(restored) == 2000
 
 
 def test_paths_are_text_bytes_or_objects_with_a_path(tmp_path: Path) -> None:
-    with everwrite.open(bytes(tmp_path / "db")) as db:  # type: ignore[arg-type]
+    with open_database(bytes(tmp_path / "db")) as db:  # type: ignore[arg-type]
         db[b"k"] = b"v"
         db.backup(bytes(tmp_path / "copy"))  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="the path is empty"):
-        everwrite.open("")
+        open_database("")
 
 
 ASKED: dict[str, Callable[[Database, Any], object]] = {
@@ -113,7 +114,7 @@ def test_a_ttl_out_of_range_is_told_the_range(db: Database, ttl: float) -> None:
 
 
 def test_a_batch_of_which_one_bit_has_flipped_changes_nothing(db: Database) -> None:
-    other = everwrite.open("/other", "os", files=MemoryFiles(), background=False)
+    other = open_database("/other", "os", files=MemoryFiles(), background=False)
     other[b"title"] = b"Groceries"
     other.set(b"items").add(b"tea")
     (batch,) = other.changes({})

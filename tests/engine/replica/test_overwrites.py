@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import ReadOnlyError
 from tests.support import eventually
 from tests.support.volumes import volume
@@ -75,7 +75,7 @@ def overwrite(write, value_bytes, times=2):
 )
 def test_no_overwrite_is_refused(root, way, value_bytes, background):
     write, read = WAYS[way]
-    with everwrite.open(root / "db", "os", background=background) as db:
+    with open_database(root / "db", "os", background=background) as db:
         last = overwrite(lambda key, value: write(db, key, value), value_bytes)
         for key, value in last.items():
             assert read(db, key) == (value.hex()[:value_bytes] if way == "json" else value)
@@ -83,7 +83,7 @@ def test_no_overwrite_is_refused(root, way, value_bytes, background):
 
 @pytest.mark.parametrize("value_bytes", [pytest.param(20_000, marks=soak), pytest.param(2_500_000, marks=slow)])
 def test_no_replicated_overwrite_is_refused(root, tmp_path, value_bytes):
-    with everwrite.open(root / "db", "os") as db, everwrite.open(tmp_path / "peer", "os") as peer:
+    with open_database(root / "db", "os") as db, open_database(tmp_path / "peer", "os") as peer:
 
         def write(key, value):
             peer[key] = value
@@ -102,13 +102,13 @@ def test_threads_that_overwrite_large_values_are_not_refused(root):
             db[b"%d" % number] = value
             in_batch(db, b"small", b"value")
 
-    with everwrite.open(root / "db", "os") as db, ThreadPoolExecutor(4) as pool:
+    with open_database(root / "db", "os") as db, ThreadPoolExecutor(4) as pool:
         list(pool.map(write, range(4)))
 
 
 @slow
 def test_a_large_value_waits_for_the_garbage_of_small_ones(root):
-    with everwrite.open(root / "db", "os", background=False) as db:
+    with open_database(root / "db", "os", background=False) as db:
         overwrite(db.put, 20_000, times=1)
         large = random.Random(1).randbytes(4_500_000)
         assert db.disk.headroom_bytes < 2 * len(large)
@@ -125,7 +125,7 @@ def test_a_refusal_means_that_live_data_is_at_the_limit(root):
             db[b"%06d" % number] = chance.randbytes(20_000)
             db[b"%06d" % chance.randint(0, number)] = chance.randbytes(20_000)
 
-    with everwrite.open(root / "db", "os") as db:
+    with open_database(root / "db", "os") as db:
         with pytest.raises(ReadOnlyError, match="up to its reserve"):
             grow()
         # The reserve takes an eighth of so small a volume.
@@ -134,14 +134,14 @@ def test_a_refusal_means_that_live_data_is_at_the_limit(root):
 
 @soak
 def test_an_idle_store_reclaims_its_garbage(root):
-    with everwrite.open(root / "db", "os") as db:
+    with open_database(root / "db", "os") as db:
         overwrite(db.put, 20_000)
         eventually(lambda: db.stats()["table_bytes"] < 1.15 * DATA_BYTES, seconds=90, what="the tables shrink")
 
 
 @slow
 def test_the_tables_of_a_snapshot_are_not_rewritten_in_vain(root):
-    with everwrite.open(root / "db", "os", background=False) as db:
+    with open_database(root / "db", "os", background=False) as db:
         keys = list(overwrite(db.put, 20_000, times=0))
         db.compact()
         db.delete_many(keys[::2])

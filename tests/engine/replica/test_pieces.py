@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite import Database, ReadOnlyError
+from everwrite import ReadOnlyError
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import STATES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
 from everwrite.crdt.parts import as_body, split_state
@@ -42,7 +43,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def open_store(store_id: int, files: Any = None, **options: Any) -> Database:
     options = {"segment_bytes": 1 << 14, "durability": "os"} | options
-    return everwrite.open(
+    return open_database(
         "/data", files=files or MemoryFiles(), background=False, store_id=store_id, now_ms=NOW_MS, **options
     )
 
@@ -263,14 +264,14 @@ def test_a_checkpoint_lies_before_or_behind_a_join() -> None:
 
 def test_it_is_salvaged(tmp_path: Path) -> None:
     us, _ = filled()
-    with everwrite.open(tmp_path / "db", "os", background=False, segment_bytes=1 << 14) as ap:
+    with open_database(tmp_path / "db", "os", background=False, segment_bytes=1 << 14) as ap:
         by_pull(us)(ap)
         expected = shown(ap)
     assert diagnose(tmp_path / "db").ok
     report, saved = salvage(tmp_path / "db", tmp_path / "new")
     assert report.ok
     assert saved.complete
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert shown(db) == expected
     # Without one of the pieces there is nothing to join, and the doctor says so.
     segment = sorted((tmp_path / "db" / "wal").glob("*.log"))[2]

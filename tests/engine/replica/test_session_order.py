@@ -6,8 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.tokens import merge, positions_in
 from everwrite.replica.repair.read_repair import seen_by_writers, write_after
 from everwrite.server.common.placement.ring import RingNode, initial_ring
@@ -134,9 +133,9 @@ def test_states_bring_it_and_a_store_keeps_it(tmp_path: Path) -> None:
     second.put(b"k", b"2")
     third.join_states(second.answer(third.question([b"k"])))
     assert seen_by_writers(third, [b"k"]) == token
-    with everwrite.open(tmp_path / "store") as kept:
+    with open_database(tmp_path / "store") as kept:
         bring(second, kept)
-    with everwrite.open(tmp_path / "store") as kept:
+    with open_database(tmp_path / "store") as kept:
         assert seen_by_writers(kept, [b"absent", b"k"]) == token
         assert kept[b"k"] == b"2"
 

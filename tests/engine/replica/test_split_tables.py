@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.replica.space.shredding import Shredder, drop_keys
 from everwrite.storage import manifest
 from everwrite.tools.doctor import salvage
@@ -15,7 +15,7 @@ SECRET = b"0500-secret"
 
 
 def opened(path, table_bytes=LIMIT):
-    return everwrite.open(path, "os", background=False, table_bytes=table_bytes)
+    return open_database(path, "os", background=False, table_bytes=table_bytes)
 
 
 def stored_manifest(path):

@@ -10,19 +10,20 @@ import sys
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support import eventually, native
 
 
 @pytest.fixture
 def db(tmp_path):
-    with everwrite.open(tmp_path / "db") as opened:
+    with open_database(tmp_path / "db") as opened:
         yield opened
 
 
 @pytest.fixture
 def pair(tmp_path):
-    with everwrite.open(tmp_path / "a") as a, everwrite.open(tmp_path / "b") as b:
+    with open_database(tmp_path / "a") as a, open_database(tmp_path / "b") as b:
         yield a, b
 
 
@@ -184,7 +185,7 @@ def test_a_key_of_two_types_shows_the_newest_and_a_delete_takes_both(pair):
 
 def test_expiry_is_the_same_everywhere(tmp_path):
     now = 1_800_000_000_000
-    stores = [everwrite.open(tmp_path / name, background=False, now_ms=now, durability="os") for name in ("a", "b")]
+    stores = [open_database(tmp_path / name, background=False, now_ms=now, durability="os") for name in ("a", "b")]
     a, b = stores
     a.put(b"k", b"v", ttl=10)
     a.counter(b"n").increment(3)
@@ -261,8 +262,8 @@ def test_malformed_batches_are_refused_whole(pair):
 def test_a_clock_too_far_ahead_is_refused(tmp_path):
     now = 1_800_000_000_000
     with (
-        everwrite.open(tmp_path / "a", background=False, now_ms=now + 501) as ahead,
-        everwrite.open(tmp_path / "b", background=False, now_ms=now) as db,
+        open_database(tmp_path / "a", background=False, now_ms=now + 501) as ahead,
+        open_database(tmp_path / "b", background=False, now_ms=now) as db,
     ):
         ahead[b"k"] = b"v"
         (batch,) = ahead.changes({})
@@ -276,11 +277,11 @@ def test_a_clock_too_far_ahead_is_refused(tmp_path):
 
 
 def test_reopened_after_a_clean_close(tmp_path):
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         db[b"k"] = b"v"
         db.set(b"s").add(b"x")
         origin, applied = db.origin, dict(db.applied)
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         assert db.origin == origin
         assert dict(db.applied) == applied
         assert contents(db) == {b"k": b"v", b"s": {b"x"}}
@@ -303,17 +304,17 @@ def test_a_kill_begins_a_new_incarnation_and_loses_nothing(tmp_path):
         assert done.returncode == -9, done.stderr
         origins.append(int(done.stdout))
     assert origins[1] == origins[0] + 1
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         assert db.origin == origins[1] + 1
         assert len(db) == 100
 
 
 def test_a_copied_directory_is_another_store(tmp_path):
-    with everwrite.open(tmp_path / "a") as db:
+    with open_database(tmp_path / "a") as db:
         db[b"k"] = b"v"
         origin = db.origin
     shutil.copytree(tmp_path / "a", tmp_path / "b")
-    with everwrite.open(tmp_path / "a") as a, everwrite.open(tmp_path / "b") as b:
+    with open_database(tmp_path / "a") as a, open_database(tmp_path / "b") as b:
         assert a.origin == origin
         assert b.origin >> 16 != origin >> 16
         a[b"k"] = b"from a"
@@ -323,9 +324,9 @@ def test_a_copied_directory_is_another_store(tmp_path):
 
 
 def test_a_second_opener_is_told_who_holds_it(tmp_path):
-    with everwrite.open(tmp_path), pytest.raises(everwrite.LockedError, match=r"\d+"):
-        everwrite.open(tmp_path)
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path), pytest.raises(everwrite.LockedError, match=r"\d+"):
+        open_database(tmp_path)
+    with open_database(tmp_path) as db:
         pass
     db.close()
     with pytest.raises(everwrite.ClosedError):
@@ -336,9 +337,9 @@ def test_a_second_opener_is_told_who_holds_it(tmp_path):
 
 def test_wrong_settings(tmp_path):
     with pytest.raises(everwrite.ConfigError, match=r"durability is 'sometimes'.*always, interval, os"):
-        everwrite.open(tmp_path, durability="sometimes")
+        open_database(tmp_path, durability="sometimes")
     with pytest.raises(everwrite.StorageError, match="no store here"):
-        everwrite.open(tmp_path / "none", create=False)
+        open_database(tmp_path / "none", create=False)
     assert not (tmp_path / "none").exists()
 
 
@@ -359,7 +360,7 @@ def test_limits(db):
 def small_log() -> tuple[list[dict], dict[str, bytes]]:
     """A store killed after a few writes: the contents after each of them, and its files."""
     files = MemoryFiles()
-    db = everwrite.open("/db", files=files, background=False)
+    db = open_database("/db", files=files, background=False)
     states = [contents(db)]
     for step in (
         lambda: db.put(b"a", b"1"),
@@ -382,7 +383,7 @@ def small_log() -> tuple[list[dict], dict[str, bytes]]:
 def opened(files: MemoryFiles) -> tuple[dict, everwrite.CorruptionError | None]:
     """What the store in `files` holds, or why it doesn't open."""
     try:
-        with everwrite.open("/db", files=files, background=False) as db:
+        with open_database("/db", files=files, background=False) as db:
             return contents(db), None
     except everwrite.CorruptionError as error:
         return {}, error
@@ -427,7 +428,7 @@ def test_a_log_damaged_at_any_byte_opens_to_a_prefix_or_is_refused(damage):
 
 def test_a_failed_sync_stops_the_store_for_good(tmp_path):
     files = MemoryFiles()
-    db = everwrite.open("/db", files=files, background=False)
+    db = open_database("/db", files=files, background=False)
     db[b"k"] = b"v"
     files.fail("sync")
     with pytest.raises(everwrite.StorageError):
@@ -440,21 +441,21 @@ def test_a_failed_sync_stops_the_store_for_good(tmp_path):
     assert b"m" not in db
     db.close()
     files.crash()
-    with everwrite.open("/db", files=files, background=False) as db:
+    with open_database("/db", files=files, background=False) as db:
         assert db[b"k"] == b"v"
 
 
 def test_a_lost_tail_comes_back_from_a_peer(tmp_path):
     files = MemoryFiles()
-    with everwrite.open(tmp_path) as peer:
-        db = everwrite.open("/db", "os", files=files, background=False)
+    with open_database(tmp_path) as peer:
+        db = open_database("/db", "os", files=files, background=False)
         for _ in range(10):
             db.counter(b"n").increment()
         old = db.origin
         for batch in db.changes({}):
             peer.apply(batch)
         files.crash()
-        db = everwrite.open("/db", "os", files=files, background=False)
+        db = open_database("/db", "os", files=files, background=False)
         assert db.origin == old + 1
         assert b"n" not in db
         db.counter(b"n").increment(100)
@@ -466,10 +467,8 @@ def test_a_lost_tail_comes_back_from_a_peer(tmp_path):
 
 def test_a_store_behind_a_cut_log_gets_whole_states(tmp_path):
     with (
-        everwrite.open(
-            tmp_path / "a", "os", memtable_bytes=1 << 16, log_keep_bytes=1 << 16, segment_bytes=1 << 14
-        ) as a,
-        everwrite.open(tmp_path / "b", "os") as b,
+        open_database(tmp_path / "a", "os", memtable_bytes=1 << 16, log_keep_bytes=1 << 16, segment_bytes=1 << 14) as a,
+        open_database(tmp_path / "b", "os") as b,
     ):
         a[b"dead"] = b"x"
         sync(a, b)
@@ -493,7 +492,7 @@ def test_a_store_behind_a_cut_log_gets_whole_states(tmp_path):
         assert b[b"both"] == b"3007"
         assert a.applied == b.applied
         # What was learned as states can't be streamed from b's log: it says so and sends states, too.
-        with everwrite.open(tmp_path / "c", "os") as c:
+        with open_database(tmp_path / "c", "os") as c:
             for batch in b.changes(c.applied):
                 c.apply(batch)
             assert contents(c) == contents(a)
@@ -501,7 +500,7 @@ def test_a_store_behind_a_cut_log_gets_whole_states(tmp_path):
 
 def test_memory_and_restart_do_not_grow_with_overwrites(tmp_path):
     options = {"memtable_bytes": 1 << 18, "log_keep_bytes": 1 << 18, "segment_bytes": 1 << 16}
-    with everwrite.open(tmp_path, "os", **options) as db:
+    with open_database(tmp_path, "os", **options) as db:
         for i in range(40_000):
             db[b"k%d" % (i % 50)] = b"%0100d" % i
         db.maintain()
@@ -511,7 +510,7 @@ def test_memory_and_restart_do_not_grow_with_overwrites(tmp_path):
         # If the background thread did the last flush, it may still be cutting the log.
         eventually(lambda: db.statistics()["log_bytes"] < 8 << 18)
         expected = dict(db)
-    with everwrite.open(tmp_path, "os", **options) as db:
+    with open_database(tmp_path, "os", **options) as db:
         assert dict(db) == expected
 
 

@@ -11,6 +11,7 @@ import pytest
 import zstandard
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.batch import CLAIM, STATES, decode_batch, encode_batch
 from everwrite.fs.memory_files import MemoryFiles
 
@@ -19,13 +20,13 @@ ORIGIN = 0x1234_5678_0001
 
 @pytest.fixture
 def db(tmp_path):
-    with everwrite.open(tmp_path / "db") as opened:
+    with open_database(tmp_path / "db") as opened:
         yield opened
 
 
 @pytest.fixture
 def pair(tmp_path):
-    with everwrite.open(tmp_path / "a") as a, everwrite.open(tmp_path / "b") as b:
+    with open_database(tmp_path / "a") as a, open_database(tmp_path / "b") as b:
         yield a, b
 
 
@@ -115,16 +116,16 @@ def test_states_carry_no_spans(pair):
 
 def test_changes_of_a_store_that_learned_by_resync(tmp_path):
     """What came as states was never in this store's log: it goes on as states."""
-    with everwrite.open(tmp_path / "a") as a:
+    with open_database(tmp_path / "a") as a:
         for i in range(20):
             a[b"%d" % i] = b"a"
         resync = list(a.resync_batches({}))
-    with everwrite.open(tmp_path / "b") as b:
+    with open_database(tmp_path / "b") as b:
         b[b"own"] = b"b"
         for batch in resync:
             b.apply(batch)
     # Opened again, the log seems to reach back to its beginning.
-    with everwrite.open(tmp_path / "b") as b, everwrite.open(tmp_path / "c") as c:
+    with open_database(tmp_path / "b") as b, open_database(tmp_path / "c") as c:
         for batch in b.changes(c.applied):
             c.apply(batch)
         assert dict(c) == dict(b)
@@ -137,14 +138,14 @@ def test_changes_of_a_store_that_learned_by_resync(tmp_path):
 
 def test_a_write_after_a_crash_beats_the_states_that_it_has_seen():
     files = MemoryFiles()
-    ahead = everwrite.open("ahead", files=MemoryFiles(), background=False, now_ms=1_000_400)
+    ahead = open_database("ahead", files=MemoryFiles(), background=False, now_ms=1_000_400)
     ahead[b"k"] = b"theirs"
-    b = everwrite.open("b", files=files, background=False, now_ms=1_000_000)
+    b = open_database("b", files=files, background=False, now_ms=1_000_000)
     for batch in list(ahead.resync_batches({}))[:-1]:
         b.apply(batch)
     assert b[b"k"] == b"theirs"
     files.crash()
-    b = everwrite.open("b", files=files, background=False, now_ms=1_000_001)
+    b = open_database("b", files=files, background=False, now_ms=1_000_001)
     assert b[b"k"] == b"theirs"
     b[b"k"] = b"ours"
     assert b[b"k"] == b"ours"
@@ -157,7 +158,7 @@ def test_a_write_after_a_crash_beats_the_states_that_it_has_seen():
 @pytest.mark.parametrize("durability", ["os", "always"])
 def test_close_beside_writers_loses_nothing_that_was_acknowledged(tmp_path, durability):
     for attempt in range(15):
-        db = everwrite.open(tmp_path / "db", durability=durability)
+        db = open_database(tmp_path / "db", durability=durability)
         acknowledged: list[list[int]] = [[], [], []]
         started = threading.Barrier(len(acknowledged) + 1)
         surprises: list[BaseException] = []
@@ -185,7 +186,7 @@ def test_close_beside_writers_loses_nothing_that_was_acknowledged(tmp_path, dura
             thread.join()
         assert not surprises
         origin = db.origin
-        with everwrite.open(tmp_path / "db") as again:
+        with open_database(tmp_path / "db") as again:
             assert again.origin == origin
             for number, written in enumerate(acknowledged):
                 for i in written:
@@ -194,7 +195,7 @@ def test_close_beside_writers_loses_nothing_that_was_acknowledged(tmp_path, dura
 
 def test_writers_that_meet_the_end_of_the_clock_reserve(tmp_path):
     """A wall clock that steps forward (a laptop that slept) sends all of them to extend it at once."""
-    with everwrite.open(tmp_path / "db", durability="os") as db:
+    with open_database(tmp_path / "db", durability="os") as db:
         now = db.now_ms()
         barrier = threading.Barrier(4)
 
@@ -215,7 +216,7 @@ def test_writers_that_meet_the_end_of_the_clock_reserve(tmp_path):
 
 @pytest.mark.slow
 def test_a_forked_child_has_a_closed_store_and_leaves_the_parents_alone(tmp_path):
-    with everwrite.open(tmp_path / "db") as db:
+    with open_database(tmp_path / "db") as db:
         db[b"k"] = b"parent"
         child = os.fork()
         if child == 0:
@@ -232,10 +233,10 @@ def test_a_forked_child_has_a_closed_store_and_leaves_the_parents_alone(tmp_path
         assert os.waitstatus_to_exitcode(status) == 0
         assert db[b"k"] == b"parent"
         with pytest.raises(everwrite.LockedError):
-            everwrite.open(tmp_path / "db")
+            open_database(tmp_path / "db")
         db[b"l"] = b"2"
         origin = db.origin
-    with everwrite.open(tmp_path / "db") as db:
+    with open_database(tmp_path / "db") as db:
         assert db.origin == origin
         assert dict(db) == {b"k": b"parent", b"l": b"2"}
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.replica.repair.exchange import join_in_steps
@@ -68,7 +68,7 @@ def bounded_residency(limit):
 
 def open_at(path):
     sizes = {"memtable_bytes": 4 * MIB, "block_cache_bytes": MIB, "log_keep_bytes": 2 * COUNT * NAME_BYTES + 256 * MIB}
-    return everwrite.open(path, "os", background=False, now_ms=NOW_MS, **sizes)
+    return open_database(path, "os", background=False, now_ms=NOW_MS, **sizes)
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.access import keep_system_resident
 from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
@@ -33,7 +33,7 @@ def test_lookups_match_a_dict_across_flushes_and_compactions():
 
 def test_system_entries_are_read_and_written_while_no_table_is_readable():
     files = MemoryFiles()
-    with everwrite.open("/data", files=files, background=False) as store:
+    with open_database("/data", files=files, background=False) as store:
         store[b"key"] = b"value"
         store.system_set(b"a/1", b"old")
         store.system_set(b"a/2", b"old")

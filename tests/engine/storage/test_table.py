@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import everwrite
 from everwrite import errors
+from everwrite.api.database import open_database
 from everwrite.fs.files import PosixFiles
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
@@ -202,7 +202,7 @@ def test_keys_whose_hashes_begin_alike_are_all_found() -> None:
 def test_data_larger_than_the_cache_reads_the_same(tmp_path: Path, mapped: bool) -> None:
     entries = random_entries(20_000, 16)
     sizes = {"memtable_bytes": 1 << 20, "block_cache_bytes": 1 << 19}
-    with everwrite.open(tmp_path, durability="os", mapped_reads=mapped, **sizes) as db:
+    with open_database(tmp_path, durability="os", mapped_reads=mapped, **sizes) as db:
         for key, value in entries.items():
             db[key] = value
         db.compact()
@@ -236,7 +236,7 @@ def test_what_is_looked_up_often_is_copied_into_the_cache(mapped: bool) -> None:
 def test_a_file_that_was_cut_is_no_reason_to_die(tmp_path: Path, mapped: bool) -> None:
     # Loads behind the end of a mapped file end the process.
     options = {"durability": "os", "background": False, "mapped_reads": mapped}
-    with everwrite.open(tmp_path, **options) as db:
+    with open_database(tmp_path, **options) as db:
         for key, value in random_entries(5_000, 18).items():
             db[key] = value
         db.compact()
@@ -247,7 +247,7 @@ def test_a_file_that_was_cut_is_no_reason_to_die(tmp_path: Path, mapped: bool) -
         assert [damage.path for damage in report.damages] == [str(table)]
         assert any("because of damage" in note for note in report.notes)
     with pytest.raises(errors.CorruptionError, match=table.name) as caught:
-        everwrite.open(tmp_path, **options)
+        open_database(tmp_path, **options)
     assert caught.value.offset == size // 2
 
 

@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings import access
 from everwrite.crdt.clock import physical_ms
 from everwrite.crdt.stability import decode_report, report_name
@@ -257,7 +256,7 @@ def test_an_interrupted_repair_loses_nothing_and_can_be_repeated(operation: Any)
 
 def test_repair_of_a_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "data"
-    with everwrite.open(path) as store:
+    with open_database(path) as store:
         store.set_time(store.now_ms() + HOURS_MS)
         store[b"key"] = b"1"
         with pytest.raises(LockedError):
@@ -268,7 +267,7 @@ def test_repair_of_a_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture)
         assert HOURS_MS - 60_000 < found.ahead_ms <= HOURS_MS
     assert "everwrite repair-clock" in caplog.text
     assert repair_clock(path)[0].ahead_ms == 0
-    with everwrite.open(path) as store, everwrite.open(tmp_path / "peer") as peer:
+    with open_database(path) as store, open_database(tmp_path / "peer") as peer:
         exchange(store, peer)
         assert peer[b"key"] == b"1"
     with pytest.raises(StorageError, match="no store here"):

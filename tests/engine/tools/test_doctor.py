@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.tools.clock_repair import repair_clock
 from everwrite.tools.doctor import diagnose, salvage
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
@@ -38,7 +39,7 @@ def digest_of(folder: Path) -> dict[str, bytes]:
 def make(path: Path, **settings: Any) -> dict[bytes, object]:
     """A closed store with tables and log, and content beyond both; what it shows."""
     settings = {"memtable_bytes": 1 << 16, "background": False, "segment_bytes": 1 << 14} | settings
-    with everwrite.open(path, "os", **settings) as db:
+    with open_database(path, "os", **settings) as db:
         fill(db)
         for i in range(300, 600):
             db[b"key %d" % i] = b"newer %d" % i
@@ -47,7 +48,7 @@ def make(path: Path, **settings: Any) -> dict[bytes, object]:
 
 
 def shown(path: Path) -> dict[bytes, object]:
-    with everwrite.open(path) as db:
+    with open_database(path) as db:
         assert db.verify().ok
         return content(db)
 
@@ -125,7 +126,7 @@ def test_without_its_log_the_tables_are_left(tmp_path: Path) -> None:
     assert [damage.path for damage in report.damages if damage.path] == [str(tmp_path / "db" / "wal")]
     assert any("the log" in each for each in saved.lost)
     assert not saved.complete
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert len(db) > 1000
         # Nothing passes for current: what the log held may have been about any key.
         assert saved.uncertain_count == db.key_count()
@@ -147,7 +148,7 @@ def test_a_damaged_block_loses_its_keys_and_no_others(tmp_path: Path) -> None:
         assert report.damages[0].lost
         assert report.damages[0].offset is not None
         assert saved.lost
-        with everwrite.open(tmp_path / f"new {number}") as db:
+        with open_database(tmp_path / f"new {number}") as db:
             assert db.verify().ok
             got = dict(db.scan())
             wrong = {key for key, value in got.items() if pairs.get(key) != value}
@@ -159,7 +160,7 @@ def test_a_damaged_block_loses_its_keys_and_no_others(tmp_path: Path) -> None:
 @pytest.mark.parametrize("at", [1000, 0.3, 0.5])
 def test_the_log_heals_a_damaged_block(at: float, tmp_path: Path) -> None:
     make(tmp_path / "db", log_keep_bytes=1 << 30)
-    with everwrite.open(tmp_path / "db", "os", background=False, log_keep_bytes=1 << 30) as db:
+    with open_database(tmp_path / "db", "os", background=False, log_keep_bytes=1 << 30) as db:
         for i in range(500):
             db.set(b"members").add(b"%05d" % i)
             db.map(b"fields")[b"%05d" % i] = b"old"
@@ -175,7 +176,7 @@ def test_the_log_heals_a_damaged_block(at: float, tmp_path: Path) -> None:
     assert {damage.path for damage in report.damages} == {str(table) for table in tables(tmp_path / "db")}
     assert saved.lost
     assert without_origins(shown(tmp_path / "new")) == without_origins(held)
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert list(db.set(b"members")) == members
         assert dict(db.map(b"fields")) == fields
         db.set(b"members").add(b"and on")
@@ -191,7 +192,7 @@ def test_a_whole_table_that_is_gone(tmp_path: Path) -> None:
     report, saved = salvage(tmp_path / "db", tmp_path / "new")
     assert str(newest) in [damage.path for damage in report.damages]
     assert str(newest) in str(saved)
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         wrong = {key for key, value in db.scan() if pairs.get(key) != value}
         assert wrong <= {key.encode() for key in saved.uncertain}
 
@@ -223,7 +224,7 @@ def make_one_table(path: Path, values: str) -> dict[bytes, bytes]:
             for _ in range(chance.randrange(1, 1000))
         ),
     }[values]
-    with everwrite.open(path, "os", background=False, log_keep_bytes=0) as db:
+    with open_database(path, "os", background=False, log_keep_bytes=0) as db:
         db.put_many({b"key %05d" % i: make_value() for i in range(400 if values in ("large", "deceptive") else 6000)})
         for i in range(0, 400, 9):
             del db[b"key %05d" % i]
@@ -252,7 +253,7 @@ def test_a_table_without_footer_or_directory_is_found_block_by_block(place: str,
     assert [damage.path for damage in report.damages] == [str(table)]
     # All blocks of data are whole, so that nothing is lost, and nothing called uncertain.
     assert saved.complete, str(saved)
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert db.verify().ok
         assert dict(db.scan()) == held
         assert len(db.set(b"set")) == 500
@@ -271,7 +272,7 @@ def test_with_blocks_and_the_footer_damaged_the_ranges_are_named(tmp_path: Path)
         begin, end = map(int, re.findall(r"bytes (\d+) to (\d+)", lost)[0])
         assert first - 4200 < begin <= first
         assert last <= end < last + 4200
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert db.verify().ok
         got = dict(db.scan())
         assert got.items() <= held.items()
@@ -291,7 +292,7 @@ def test_of_a_truncated_table_what_is_left_is_salvaged(share: float, tmp_path: P
     assert [damage.path for damage in report.damages] == [str(table)]
     # What follows the data is more than a tenth of such a table.
     assert saved.complete == (share > 0.8)
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert db.verify().ok
         got = dict(db.scan())
         assert got.items() <= held.items()
@@ -319,16 +320,16 @@ def test_without_manifest_footer_and_properties_all_is_uncertain(tmp_path: Path)
     (tmp_path / "db" / "tables" / "manifest").unlink()
     os.truncate(table, table.stat().st_size - 80)
     _, saved = salvage(tmp_path / "db", tmp_path / "new")
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert dict(db.scan()) == held
         assert saved.uncertain_count == db.key_count()
 
 
 def test_damage_in_the_middle_of_the_log(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os", segment_bytes=1 << 14, background=False) as db:
+    with open_database(tmp_path / "db", "os", segment_bytes=1 << 14, background=False) as db:
         fill(db)
     # The first TTL raises the store's format, which closing records by a flush. Only the log holds the next writes.
-    with everwrite.open(tmp_path / "db", "os", segment_bytes=1 << 14, background=False) as db:
+    with open_database(tmp_path / "db", "os", segment_bytes=1 << 14, background=False) as db:
         for i in range(300):
             db.map(b"map")[b"%d" % i] = b"value" * 5
         held = content(db)
@@ -337,7 +338,7 @@ def test_damage_in_the_middle_of_the_log(tmp_path: Path) -> None:
     report, saved = salvage(tmp_path / "db", tmp_path / "new")
     assert [damage.path for damage in report.damages] == [str(damaged)]
     assert any(str(damaged) in each for each in saved.lost)
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert db.verify().ok
         assert len(db.map(b"map")) >= len(held[b"map"]) - 2  # type: ignore[arg-type]
         assert set(dict(db.map(b"map"))) <= set(held[b"map"])  # type: ignore[call-overload]
@@ -347,7 +348,7 @@ def test_damage_in_the_middle_of_the_log(tmp_path: Path) -> None:
 
 
 def test_elements_whose_head_is_lost_are_kept(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", "os", background=False, log_keep_bytes=1, segment_bytes=4096) as db:
+    with open_database(tmp_path / "db", "os", background=False, log_keep_bytes=1, segment_bytes=4096) as db:
         for i in range(3000):
             db.set(b"members").add(b"%05d" % i * 4)
         db.compact()
@@ -356,7 +357,7 @@ def test_elements_whose_head_is_lost_are_kept(tmp_path: Path) -> None:
     _, saved = salvage(tmp_path / "db", tmp_path / "new")
     assert saved.lost
     assert saved.uncertain == ["members"]
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert db.verify().ok
         assert 2500 < len(db.set(b"members")) < 3000
 
@@ -366,7 +367,7 @@ def test_what_is_no_store_or_open_is_refused(tmp_path: Path) -> None:
         diagnose(tmp_path / "nowhere")
     with pytest.raises(everwrite.ConfigError, match="not a store"):
         diagnose(tmp_path)
-    with everwrite.open(tmp_path / "db") as db:
+    with open_database(tmp_path / "db") as db:
         db[b"k"] = b"v"
         with pytest.raises(everwrite.LockedError, match=f"process {os.getpid()}"):
             diagnose(tmp_path / "db")
@@ -394,7 +395,7 @@ def test_the_commands_and_their_exit_status(tmp_path: Path) -> None:
     assert without_origins(shown(tmp_path / "restored")) == without_origins(held)
     assert run("restore", tmp_path / "db", tmp_path / "other")[0] == 1
     assert run("doctor", tmp_path / "nowhere")[0] == 2
-    with everwrite.open(tmp_path / "db"):
+    with open_database(tmp_path / "db"):
         status, _, err = run("doctor", tmp_path / "db")
         assert (status, f"process {os.getpid()}" in err) == (3, True)
     flip(tables(tmp_path / "db")[0], 100)
@@ -411,7 +412,7 @@ def test_the_commands_and_their_exit_status(tmp_path: Path) -> None:
 
 def test_a_salvage_keeps_what_is_said_of_partitions(tmp_path: Path) -> None:
     """What was purged stays away, what came after it stays, and what may be lacking is still said to be."""
-    with everwrite.open(tmp_path / "db", "os", background=False, memtable_bytes=1 << 16) as db:
+    with open_database(tmp_path / "db", "os", background=False, memtable_bytes=1 << 16) as db:
         for at, partitions in (("tables", {1, 2}), ("log", {3, 4})):
             keys = keys_in(partitions, 100)
             for key in keys:
@@ -431,14 +432,14 @@ def test_a_salvage_keeps_what_is_said_of_partitions(tmp_path: Path) -> None:
     report, saved = salvage(tmp_path / "db", tmp_path / "new")
     assert report.ok
     assert saved.complete, str(saved)
-    with everwrite.open(tmp_path / "new") as db:
+    with open_database(tmp_path / "new") as db:
         assert without_origins(content(db)) == without_origins(held)
         assert db.unfilled_partitions(BITS) == lacking
 
 
 def test_a_store_that_is_ahead_is_salvaged_and_then_repaired(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
-    with everwrite.open(old, "os") as db:
+    with open_database(old, "os") as db:
         db[b"before"] = b"1"
         db.set_time(db.now_ms() + 8 * 3_600_000)
         db[b"in a table"] = b"2"
@@ -448,7 +449,7 @@ def test_a_store_that_is_ahead_is_salvaged_and_then_repaired(tmp_path: Path) -> 
     assert (saved.keys, saved.complete) == (3, True)
     [repaired] = repair_clock(new, force=True, max_clock_drift_ms=1)
     assert repaired.keys == 2
-    with everwrite.open(new, "os") as db:
+    with open_database(new, "os") as db:
         assert db.stats()["clock_ahead_ms"] == 0
         assert dict(db) == {b"before": b"1", b"in a table": b"2", b"in the log": b"3"}
 
@@ -456,7 +457,7 @@ def test_a_store_that_is_ahead_is_salvaged_and_then_repaired(tmp_path: Path) -> 
 def test_an_ended_lifetime_without_its_head_does_not_remove_the_key_elsewhere(tmp_path: Path) -> None:
     now_ms, draw = 1_800_000_000_000, random.Random(1)
     peer = open_store(2, now_ms=now_ms)
-    with everwrite.open(tmp_path / "db", "os", background=False, now_ms=now_ms, log_keep_bytes=1) as db:
+    with open_database(tmp_path / "db", "os", background=False, now_ms=now_ms, log_keep_bytes=1) as db:
         db[b"met"] = peer[b"met"] = b""
         exchange(db, peer)
         db.set(b"a set").add(*(draw.randbytes(200) for _ in range(40)))
@@ -473,7 +474,7 @@ def test_an_ended_lifetime_without_its_head_does_not_remove_the_key_elsewhere(tm
     flip(table, table.read_bytes().index(b"in the lost head"))
     _, saved = salvage(tmp_path / "db", tmp_path / "new")
     assert not saved.complete
-    with everwrite.open(tmp_path / "new", background=False, now_ms=now_ms + 2000) as new:
+    with open_database(tmp_path / "new", background=False, now_ms=now_ms + 2000) as new:
         assert new.verify().ok
         join_state(new, peer, b"a set")
     assert set(peer.set(b"a set")) == {b"in the lost head"}

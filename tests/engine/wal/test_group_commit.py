@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support import eventually
 from tests.support.native import WatchedFiles
@@ -42,10 +43,10 @@ class Device:
 
 
 def write_together(
-    memory: MemoryFiles, device: Device, answers: dict[str, int], check: Callable[[everwrite.Database], None]
+    memory: MemoryFiles, device: Device, answers: dict[str, int], check: Callable[[Database], None]
 ) -> list[str]:
     """What became of one write that the device holds up, and of those of others who come meanwhile."""
-    db = everwrite.open("db", files=WatchedFiles(memory, device), durability="always")
+    db = open_database("db", files=WatchedFiles(memory, device), durability="always")
 
     def write(number: int) -> str:
         try:
@@ -82,12 +83,12 @@ def test_what_was_acknowledged_together_outlives_a_power_loss() -> None:
     memory, device = MemoryFiles(), Device()
     lost: list[MemoryFiles] = []
 
-    def take_power(_db: everwrite.Database) -> None:
+    def take_power(_db: Database) -> None:
         lost.append(memory.copy())
         lost[0].crash()
 
     assert write_together(memory, device, {}, take_power) == ["written"] * 9
-    with everwrite.open("db", files=lost[0]) as db:
+    with open_database("db", files=lost[0]) as db:
         assert set(db) == {b"before", *(b"%d" % number for number in range(FOLLOWERS + 1))}
 
 
@@ -99,7 +100,7 @@ def test_all_hear_of_a_failure_that_one_meets(operation: str) -> None:
     assert results[0] == "written"
     assert "written" not in results[1:]
     assert failed != [None]
-    with everwrite.open("db", files=memory) as db:
+    with open_database("db", files=memory) as db:
         assert db[b"0"] == b"value"
 
 
@@ -107,13 +108,13 @@ def test_without_space_everybody_tries_and_nobody_waits_for_ever() -> None:
     # Where files can't be mapped, blocks are promised only when they are written.
     memory, device = MemoryFiles(), Device(maps=False)
 
-    def space_is_back(db: everwrite.Database) -> None:
+    def space_is_back(db: Database) -> None:
         db[b"after"] = b"value"
 
     results = write_together(memory, device, {"write": errno.ENOSPC}, space_is_back)
     assert results[0] == "written"
     assert "written" not in results[1:]
-    with everwrite.open("db", files=memory) as db:
+    with open_database("db", files=memory) as db:
         assert len(db) == FOLLOWERS + 3
 
 
@@ -121,7 +122,7 @@ def test_without_space_everybody_tries_and_nobody_waits_for_ever() -> None:
 def test_threads_that_come_back_and_threads_that_do_not_are_all_answered(tmp_path: Path, on_disk: bool) -> None:
     # Who leads waits for those who wrote lately. Here some write once only, others on and on.
     writes = [1, 2, 4, 8, 16, 32, 64, 128]
-    db = everwrite.open(tmp_path / "db", files=None if on_disk else MemoryFiles(), durability="always")
+    db = open_database(tmp_path / "db", files=None if on_disk else MemoryFiles(), durability="always")
 
     def write(number: int) -> None:
         for count in range(writes[number]):

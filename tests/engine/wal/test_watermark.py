@@ -2,7 +2,7 @@
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import CorruptionError
 from everwrite.fs.memory_files import MemoryFiles
 
@@ -10,7 +10,7 @@ SEGMENT, WATERMARK = "/data/wal/0000000000000000.log", "/data/wal/synced"
 
 
 def opened(files, boot=1):
-    return everwrite.open("/data", files=files, background=False, boot_id=boot.to_bytes(16))
+    return open_database("/data", files=files, background=False, boot_id=boot.to_bytes(16))
 
 
 @pytest.fixture

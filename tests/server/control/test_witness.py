@@ -5,7 +5,7 @@ import random
 import msgspec
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import ProtocolError
 from everwrite.server.common.planning.changes import Change, Conditions
 from everwrite.server.common.planning.invariants import violations
@@ -24,7 +24,7 @@ A, B = voter("a", "a-0", 1), voter("b", "b-0", 2)
 
 @pytest.fixture
 def store(tmp_path):
-    with everwrite.open(tmp_path, "os") as store:
+    with open_database(tmp_path, "os") as store:
         yield store
 
 

@@ -19,7 +19,7 @@ import redis.backoff
 import redis.retry
 import trio
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.clock import covers
 from everwrite.errors import ConfigError, LockedError, PortInUseError, ReadOnlyError, StaleStoreError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
@@ -251,7 +251,7 @@ def test_a_port_in_use_is_named_and_nothing_stays_open(tmp_path: Path, certifica
                 flatten_subgroups=True,
             ):
                 await run_node(NodeConfig(**values))
-            everwrite.open(us.data).close()
+            open_database(us.data).close()
 
     run(main)
 
@@ -266,7 +266,7 @@ def test_data_of_a_running_node_is_locked(tmp_path: Path) -> None:
 
 
 def test_a_folder_that_is_known_to_be_set_back_is_never_served(tmp_path: Path) -> None:
-    with everwrite.open(config(tmp_path).data) as store:
+    with open_database(config(tmp_path).data) as store:
         store.system_set(b"stale/%012x" % store.store_id, msgspec.msgpack.encode(["eu", "eu-0", 7]))
 
     async def main() -> None:
@@ -294,18 +294,18 @@ def test_a_node_that_cannot_be_built_closes_its_conflict_journal(tmp_path: Path,
     shutil.rmtree(own)
 
     async def test() -> None:
-        with everwrite.open(settings.data) as store:
+        with open_database(settings.data) as store:
             with pytest.raises(ConfigError):
                 Node(settings, store)
             assert (settings.data / "conflicts").is_dir()
-            everwrite.open(settings.data / "conflicts").close()
+            open_database(settings.data / "conflicts").close()
 
     run(test)
 
 
 def test_after_a_failed_sync_the_node_stops(tmp_path: Path) -> None:
     files = MemoryFiles()
-    store = everwrite.open(tmp_path / "data", files=files)
+    store = open_database(tmp_path / "data", files=files)
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
@@ -347,7 +347,7 @@ def test_a_signal_drains(tmp_path: Path, number: signal.Signals) -> None:
     process.send_signal(number)
     assert process.wait(30) == 0
     assert "event=drained" in log.read_text()
-    everwrite.open(tmp_path / "data", create=False).close()
+    open_database(tmp_path / "data", create=False).close()
 
 
 def test_a_second_signal_is_hard(tmp_path: Path) -> None:

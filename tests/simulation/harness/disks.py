@@ -6,7 +6,7 @@ from functools import partial
 from random import Random
 from typing import Any, Literal, Protocol
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.identity import AskPeers
 from everwrite.tools.origin_renaming import open_renamed
@@ -77,7 +77,7 @@ class EngineDisk:
 
     def open(self, now_ms: int) -> EngineStore:
         open_store = partial(
-            everwrite.open,
+            open_database,
             DATA,
             self._durability,
             files=self.files,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import EverwriteError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.settings.global_config import WITNESS_NODE
@@ -36,9 +36,7 @@ class WitnessSite:
     def __init__(self, world: World) -> None:
         self.identity = Identity(CLUSTER, REGION, WITNESS_NODE)
         self._world = world
-        store = everwrite.open(
-            DATA, "always", files=MemoryFiles(), background=False, store_id=STORE_ID, now_ms=START_MS
-        )
+        store = open_database(DATA, "always", files=MemoryFiles(), background=False, store_id=STORE_ID, now_ms=START_MS)
         self._voter = Witness(store, REGION, world.now, None, lambda _votes: None)
         self._tick()
 

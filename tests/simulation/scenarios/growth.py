@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.region_paths import MESH, Topology
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
@@ -54,7 +54,7 @@ class RoomyDisk:
     def open(self, now_ms: int) -> EngineStore:
         sizes = {"memtable_bytes": 8 << 20, "segment_bytes": 1 << 20}
         return EngineStore(
-            everwrite.open("/data", files=self._files, background=False, store_id=self.number, now_ms=now_ms, **sizes)
+            open_database("/data", files=self._files, background=False, store_id=self.number, now_ms=now_ms, **sizes)
         )
 
     def crash(self, _store: EngineStore) -> None:

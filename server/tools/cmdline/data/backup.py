@@ -280,9 +280,9 @@ def backup(
         everwrite backup data copy-of-data
     """
     if not _is_online(ctx, "STORE TO", "--node HOST:PORT DEST"):
-        import everwrite
+        from everwrite.api.database import open_database
 
-        with everwrite.open(path, create=False) as db:
+        with open_database(path, create=False) as db:
             _tell_offline(db.backup(ctx.params["to"]), to, output)
         return
     from everwrite.server.services.backup.nodes import Nodes

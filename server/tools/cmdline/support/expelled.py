@@ -43,14 +43,14 @@ def recover(expelled: Sequence[Path], into: Sequence[Path], output: str, *, repl
     """Print the writes that only the stores in `expelled` have, and with `replay` write them to those in `into`."""
     if not (expelled and into):
         raise click.UsageError("give both --expelled and --into")
-    import everwrite
+    from everwrite.api.database import open_database
     from everwrite.server.replication.protocol.residency import plan_in
     from everwrite.tools.lane import additions
     from everwrite.tools.lane import replay as write_anew
 
     with ExitStack() as stack:
-        others = [stack.enter_context(everwrite.open(path, create=False)) for path in expelled]
-        stores = [stack.enter_context(everwrite.open(path, create=False)) for path in into]
+        others = [stack.enter_context(open_database(path, create=False)) for path in expelled]
+        stores = [stack.enter_context(open_database(path, create=False)) for path in into]
         if replay and any(plan_in(store).active for store in (*others, *stores)):
             raise click.ClickException(
                 "a restore records key names in all regions, which would break the cluster's residency rules: show the "

@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import LogCutError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.log import log_retention
@@ -122,7 +122,7 @@ def test_an_open_does_not_visit_every_segment():
             overwrite(db, count)
             db.compact(keep_log=True)
         watched = WatchedFiles(files, lambda call, *_: calls.append(call))
-        with everwrite.open("/data", "os", files=watched, background=False, **options) as db:
+        with open_database("/data", "os", files=watched, background=False, **options) as db:
             opened, peer = calls.count("open"), open_store(2)
             send_changes(db, peer)
             assert peer.stats()["applied_changes"] == count

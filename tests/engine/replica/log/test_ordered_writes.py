@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.need import Prerequisite
@@ -222,7 +222,7 @@ def test_a_pull_gets_the_state_that_an_uncommitted_write_builds_on():
 
 
 def test_a_store_verifies_after_a_rollback(tmp_path):
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         writes = OrderedWrites(db)
         writes.set_ordering(True)
         fill(db)
@@ -231,7 +231,7 @@ def test_a_store_verifies_after_a_rollback(tmp_path):
             edit(db)
             fill(db)
         assert writes.set_void(sealed(db, tail), BITS)
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         assert db[b"counter"] == b"1"
         assert db.verify().ok
 

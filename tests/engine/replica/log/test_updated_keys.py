@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import ClosedError
 from everwrite.replica.log.updated_keys import updated_keys
 
@@ -18,7 +18,7 @@ def test_later_writes_and_deletes_of_the_given_origins_and_partitions_are_listed
         return found
 
     later = [b"", b"deleted", *(b"k%05d" % number for number in range(9000))]
-    with everwrite.open(tmp_path, durability="os") as db:
+    with open_database(tmp_path, durability="os") as db:
         db[b"deleted"] = db[b"unchanged"] = b"1"
         position = {db.origin: db.last_timestamp}
         for key in later:

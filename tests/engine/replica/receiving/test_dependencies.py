@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
-from everwrite import Database
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.need import Dependency
 from everwrite.errors import ProtocolError
 from everwrite.fs.memory_files import MemoryFiles
@@ -21,7 +20,7 @@ Write = Callable[[Database], object]
 @pytest.fixture
 def stores() -> Iterator[list[Database]]:
     with ExitStack() as stack:
-        yield [stack.enter_context(everwrite.open("/data", files=MemoryFiles(), background=False)) for _ in range(3)]
+        yield [stack.enter_context(open_database("/data", files=MemoryFiles(), background=False)) for _ in range(3)]
 
 
 def own_log(store: Database) -> bytes:
@@ -92,12 +91,12 @@ def test_only_keys_of_transactions_have_positions(stores: list[Database], size: 
 
 
 def test_updates_from_a_resync_or_before_a_restart_may_be_transactions(stores: list[Database], tmp_path: Path) -> None:
-    with everwrite.open(tmp_path, "os") as a:
+    with open_database(tmp_path, "os") as a:
         a[b"k"] = b"1"
         written = dict(a.applied)
         for batch in a.resync_batches({}):
             stores[0].apply(batch)
-    with everwrite.open(tmp_path, "os") as a:
+    with open_database(tmp_path, "os") as a:
         for store in (a, stores[0]):
             assert store.transaction_positions(states(store, b"k")) == written
 

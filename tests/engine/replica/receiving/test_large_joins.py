@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import access
 from everwrite.bindings.discarded import take_notes
 from everwrite.crdt.batch import STATES, encode_batch
@@ -288,7 +288,7 @@ def test_a_join_waits_for_disk_space_and_says_so(monkeypatch):
     use_small_parts(monkeypatch, 100_000)
     sender, rng = store(1), Random(1)
     sender.map(KEY).set({b"%d" % number: rng.randbytes(4000) for number in range(1000)})
-    with volume(96 << 20) as root, everwrite.open(root / "db", "os", background=False) as receiver:
+    with volume(96 << 20) as root, open_database(root / "db", "os", background=False) as receiver:
         join_in_steps(receiver)
         batch, joining = deliver(sender, receiver)
         # The second is enough to begin, but not for the memtable's first file.
@@ -311,7 +311,7 @@ def test_the_retained_log_gives_way_to_a_join(monkeypatch):
     use_small_parts(monkeypatch, 100_000)
     sender, rng = store(1), Random(1)
     sender.map(KEY).set({b"%d" % number: rng.randbytes(4000) for number in range(4000)})
-    with volume(128 << 20) as root, everwrite.open(root / "db", "os", background=False) as receiver:
+    with volume(128 << 20) as root, open_database(root / "db", "os", background=False) as receiver:
         for _ in range(700):
             receiver[b"hot"] = rng.randbytes(100_000)
         join_in_steps(receiver)
@@ -337,7 +337,7 @@ def test_a_finished_join_is_committed_without_room_for_a_second_copy(monkeypatch
     use_small_parts(monkeypatch, 100_000)
     sender, rng = store(1), Random(1)
     sender.map(KEY).set({b"%d" % number: rng.randbytes(4000) for number in range(2000)})
-    with volume(128 << 20) as root, everwrite.open(root / "db", "os", background=False) as receiver:
+    with volume(128 << 20) as root, open_database(root / "db", "os", background=False) as receiver:
         join_in_steps(receiver)
         batch, joining = deliver(sender, receiver)
         while joining.step():
@@ -351,7 +351,7 @@ def test_a_finished_join_is_committed_without_room_for_a_second_copy(monkeypatch
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_pulled_states_that_wait_for_their_transaction_go_to_files_beyond_a_limit(tmp_path, monkeypatch, on_disk):
     def reopen():
-        return everwrite.open(path, "os", files=files, background=False, store_id=3, now_ms=NOW_MS)
+        return open_database(path, "os", files=files, background=False, store_id=3, now_ms=NOW_MS)
 
     patch_compiled(monkeypatch, "everwrite.storage.spool.SPOOL_MEMORY_BYTES", 100 * PART_BYTES)
     patch_compiled(monkeypatch, "everwrite.replica.receiving.staging.SPILL_BYTES", 10 * PART_BYTES)

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
@@ -33,7 +34,7 @@ def small(monkeypatch):
 
 
 def open_store(store_id, files=None):
-    return everwrite.open(
+    return open_database(
         "/data", "os", files=files or MemoryFiles(), background=False, store_id=store_id, now_ms=NOW_MS
     )
 
@@ -178,7 +179,7 @@ def test_the_memtable_grows_into_files_until_it_is_flushed(tmp_path, monkeypatch
     parts = sender.outgoing_state(b"\2" + KEY)
     while not parts.prepare():
         pass
-    with everwrite.open(tmp_path / "db", background=False) as db:
+    with open_database(tmp_path / "db", background=False) as db:
         for index, part in enumerate(parts):
             db.apply(encode_batch(STATES, [], 1, as_body([part]), resync=1, index=index))
         assert mapped_scratch_files(tmp_path / "db") == 1
@@ -191,6 +192,6 @@ def test_the_memtable_grows_into_files_until_it_is_flushed(tmp_path, monkeypatch
         assert dict(db.map(KEY).items()) == fields | changed
         assert db.map(KEY)[b"2"] == b"small"  # the latest lookup holds on to its memtable
         assert mapped_scratch_files(tmp_path / "db") == 0
-    with everwrite.open(tmp_path / "crashed", background=False) as db:
+    with open_database(tmp_path / "crashed", background=False) as db:
         assert mapped_scratch_files(tmp_path / "crashed") == 1
         assert dict(db.map(KEY).items()) == fields

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-import everwrite
-from everwrite import ClockDriftError, ClosedError, Database, ProtocolError, TooLargeError
+from everwrite import ClockDriftError, ClosedError, ProtocolError, TooLargeError
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import PART_BYTES
 from everwrite.fs.memory_files import MemoryFiles
@@ -31,7 +31,7 @@ STORES = 3
 
 
 def open_store(store_id: int, files: MemoryFiles | None = None, *, now_ms: int = START_MS) -> Database:
-    return everwrite.open(
+    return open_database(
         "/data", "os", files=files or MemoryFiles(), background=False, store_id=store_id, now_ms=now_ms
     )
 
@@ -443,7 +443,7 @@ def test_a_long_value_is_large() -> None:
 
 
 def test_a_question_is_renewed_with_what_is_known_by_now(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "store", durability="os") as store:
+    with open_database(tmp_path / "store", durability="os") as store:
         keys = [b"a", b"b", b"never"]
         store.put(b"a", b"1")
         asked = store.question(keys)

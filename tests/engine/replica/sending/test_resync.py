@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-import everwrite
-from everwrite import Database, GapError, ProtocolError, StorageError
+from everwrite import GapError, ProtocolError, StorageError
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.protocol.protocol import Identity, Role, State
@@ -18,7 +18,7 @@ from everwrite.server.replication.protocol.wire.messages import Batch, Message, 
 
 
 def open_store(store_id: int) -> Database:
-    return everwrite.open("/data", "os", files=MemoryFiles(), background=False, store_id=store_id)
+    return open_database("/data", "os", files=MemoryFiles(), background=False, store_id=store_id)
 
 
 def test_states_and_their_claim_bring_a_store_up_to_date() -> None:
@@ -162,7 +162,7 @@ def test_what_a_sender_has_forgotten_goes_in_steps_also_what_comes_in_between() 
 
 def test_a_crash_in_the_middle_of_the_end_of_a_resync_is_harmless() -> None:
     files = MemoryFiles()
-    receiver = everwrite.open("/data", files=files, background=False, store_id=2)
+    receiver = open_database("/data", files=files, background=False, store_id=2)
     sender = forgetful_sender(receiver, open_store(3))
     *states, claim = sender.resync_batches(receiver.applied)
     for batch in states:
@@ -172,7 +172,7 @@ def test_a_crash_in_the_middle_of_the_end_of_a_resync_is_harmless() -> None:
     receiver.commit_log()
     left = dict(receiver)
     files.crash("all")
-    receiver = everwrite.open("/data", files=files, background=False, store_id=2)
+    receiver = open_database("/data", files=files, background=False, store_id=2)
     assert dict(receiver) == left
     assert receiver.applied == before
     with pytest.raises(GapError):
@@ -186,7 +186,7 @@ def test_a_crash_in_the_middle_of_the_end_of_a_resync_is_harmless() -> None:
 def test_the_last_part_of_a_state_can_be_repeated_after_a_failed_read() -> None:
     files = MemoryFiles()
     sender = open_store(1)
-    receiver = everwrite.open("/data", "os", files=files, background=False, mapped_reads=False, block_cache_bytes=0)
+    receiver = open_database("/data", "os", files=files, background=False, mapped_reads=False, block_cache_bytes=0)
     receiver[b"large"] = b"old"
     receiver.compact()
     for field in b"a", b"b":

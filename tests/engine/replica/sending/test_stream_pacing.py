@@ -11,7 +11,7 @@ import msgpack
 import pytest
 import zstandard
 
-from everwrite import Database
+from everwrite.api.database import Database
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.errors import LogCutError
 from tests.support import native

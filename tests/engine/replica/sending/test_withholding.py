@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.sending.withholding import mark_unheld, unheld_keys, withhold
@@ -19,7 +19,7 @@ EU = KeyFilter([b"eu:"], (), lambda _number, _tag, prefix: prefix)
 def opened(tmp_path):
     with ExitStack() as stack:
         yield lambda name: stack.enter_context(
-            everwrite.open(tmp_path / name, "os", background=False, segment_bytes=1 << 20)
+            open_database(tmp_path / name, "os", background=False, segment_bytes=1 << 20)
         )
 
 

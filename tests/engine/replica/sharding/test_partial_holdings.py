@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.stability import announcement_name, encode_announcement
 from everwrite.errors import LogCutError
@@ -42,7 +42,7 @@ class Member:
         self.db.mark_unfilled(bitmap_of(ALL - wanted), BITS)
 
     def open(self) -> None:
-        self.db: Database = everwrite.open(
+        self.db: Database = open_database(
             "/data", files=self.files, background=False, now_ms=START_MS, store_id=self.number + 1,
             segment_bytes=4096, log_keep_bytes=0,
         )  # fmt: skip

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import SELECTED_CLAIM, decode_batch, encode_batch
 from everwrite.errors import LogCutError, ProtocolError
 from everwrite.fs.memory_files import MemoryFiles
@@ -68,7 +68,7 @@ def fill(db: Database, keys: list[bytes]) -> None:
 @pytest.mark.parametrize("keys_max", [1, 7, 1000])
 def test_a_purge_takes_out_all_of_its_partitions_and_nothing_else(keys_max: int) -> None:
     files = MemoryFiles()
-    with everwrite.open("/a", files=files, background=False, now_ms=START_MS, memtable_bytes=16 << 10) as db:
+    with open_database("/a", files=files, background=False, now_ms=START_MS, memtable_bytes=16 << 10) as db:
         fill(db, keys_in(ALL, 150))
         kept = {key: kind for key, kind in db._keys(b"") if key not in keys_in({2, 7}, 200)}
         assert 0 < len(kept) < 150
@@ -93,7 +93,7 @@ def test_a_purge_takes_out_all_of_its_partitions_and_nothing_else(keys_max: int)
         assert db.verify().ok
         assert db.purge(bitmap_of({2, 7}), BITS, 1000) > 0
         assert db.purge(bitmap_of({2, 7}), BITS, 1000) == 0
-    with everwrite.open("/a", files=files, background=False, now_ms=START_MS) as db:
+    with open_database("/a", files=files, background=False, now_ms=START_MS) as db:
         assert dict(db._keys(b"")) == kept
         assert db.unfilled_partitions(BITS) == bitmap_of({2, 7})
         db.mark_filled(bitmap_of({2}), BITS)
@@ -103,7 +103,7 @@ def test_a_purge_takes_out_all_of_its_partitions_and_nothing_else(keys_max: int)
 @pytest.mark.parametrize("flush", [False, True])
 def test_a_crash_in_the_middle_leaves_a_purge_that_can_go_on(flush: bool) -> None:
     files = MemoryFiles()
-    db = everwrite.open("/a", files=files, background=False, now_ms=START_MS)
+    db = open_database("/a", files=files, background=False, now_ms=START_MS)
     fill(db, keys_in(ALL, 200))
     if flush:
         db.compact_all()
@@ -112,7 +112,7 @@ def test_a_crash_in_the_middle_leaves_a_purge_that_can_go_on(flush: bool) -> Non
     held = dict(db._keys(b""))
     leaves = db.digest_leaves()
     files.crash()
-    db = everwrite.open("/a", files=files, background=False, now_ms=START_MS)
+    db = open_database("/a", files=files, background=False, now_ms=START_MS)
     assert dict(db._keys(b"")) == held
     assert db.digest_leaves() == leaves == rebuild(db)
     assert db.unfilled_partitions(BITS) == bitmap_of(ALL - {3})
@@ -123,7 +123,7 @@ def test_a_crash_in_the_middle_leaves_a_purge_that_can_go_on(flush: bool) -> Non
 
 
 def test_what_was_purged_is_filled_again_as_in_a_store_that_never_had_it(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         keys = keys_in({4}, 24)
         fill(one, keys)
         follow(one, other)
@@ -156,7 +156,7 @@ def test_what_was_purged_is_filled_again_as_in_a_store_that_never_had_it(tmp_pat
 
 
 def test_a_purge_is_not_taken_for_deletes_behind_the_horizon(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         keys = keys_in({4}, 12)
         fill(one, keys)
         everwrite.sync(one, other)
@@ -178,7 +178,7 @@ def test_a_purge_is_not_taken_for_deletes_behind_the_horizon(tmp_path: Path) -> 
 
 
 def test_compaction_leaves_the_contexts_of_unfilled_partitions_alone(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as db:
+    with open_database(tmp_path / "a", "os") as db:
         (unfilled,), (filled,) = keys_in({1}, 1), keys_in({2}, 1)
         db.mark_unfilled(bitmap_of({1}), BITS)
         for key in (unfilled, filled):
@@ -207,7 +207,7 @@ def check_counts_anew(one: Database, other: Database, keys: list[bytes]) -> None
 
 
 def test_totals_that_went_with_a_purge_don_t_count_against_new_ones(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         keys = keys_in({4}, 3)
         other.counter(keys[0]).increment(10)
         other.map(keys[1]).increment(b"n", 10)
@@ -224,7 +224,7 @@ def test_totals_that_went_with_a_purge_don_t_count_against_new_ones(tmp_path: Pa
 
 
 def test_totals_that_were_collected_before_a_partition_became_unfilled_begin_anew(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         keys = keys_in({4}, 3)
         other.counter(keys[0]).increment(10)
         other.map(keys[1]).increment(b"n", 10)
@@ -244,7 +244,7 @@ def test_totals_that_were_collected_before_a_partition_became_unfilled_begin_ane
 
 
 def test_a_clear_in_an_unfilled_partition_clears_nothing_that_never_came(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         (key,) = keys_in({4}, 1)
         other.mark_unfilled(bitmap_of({4}), BITS)
         one.set(key).add(b"theirs")
@@ -277,8 +277,8 @@ def collections_without_rows(one: Database, other: Database) -> list[bytes]:
 @pytest.mark.parametrize("by", ["changes", "states"])
 def test_what_was_collected_in_a_partition_before_it_became_unfilled_is_cleared_there(tmp_path: Path, by: str) -> None:
     files = MemoryFiles()
-    one = everwrite.open(tmp_path / "a", "os")
-    other = everwrite.open("/data", files=files, background=False)
+    one = open_database(tmp_path / "a", "os")
+    other = open_database("/data", files=files, background=False)
     with one:
         keys = collections_without_rows(one, other)
         other.set(keys[0]).clear()
@@ -286,7 +286,7 @@ def test_what_was_collected_in_a_partition_before_it_became_unfilled_is_cleared_
         other.sorted_set(keys[2]).discard(b"1")
         other.commit()
         files.crash()
-        with everwrite.open("/data", files=files, background=False) as reopened:
+        with open_database("/data", files=files, background=False) as reopened:
             if by == "changes":
                 follow(reopened, one)
                 for batch in reopened.changes(one.applied):
@@ -301,7 +301,7 @@ def test_what_was_collected_in_a_partition_before_it_became_unfilled_is_cleared_
 
 def test_states_of_an_unfilled_partition_have_their_elements_in_their_contexts(tmp_path: Path) -> None:
     paths = (tmp_path / name for name in "abc")
-    one, other, third = (everwrite.open(path, "os") for path in paths)
+    one, other, third = (open_database(path, "os") for path in paths)
     with one, other, third:
         keys = collections_without_rows(one, other)
         reconcile(third, other, {4})
@@ -320,7 +320,7 @@ def test_states_of_an_unfilled_partition_have_their_elements_in_their_contexts(t
 
 def test_a_change_in_an_unfilled_partition_builds_on_what_was_collected_there(tmp_path: Path) -> None:
     paths = (tmp_path / name for name in "abc")
-    one, other, third = (everwrite.open(path, "os") for path in paths)
+    one, other, third = (open_database(path, "os") for path in paths)
     with one, other, third:
         keys = collections_without_rows(one, other)
         third.mark_unfilled(bitmap_of({4}), BITS)
@@ -338,7 +338,7 @@ def test_a_change_in_an_unfilled_partition_builds_on_what_was_collected_there(tm
 
 def test_a_resync_of_some_partitions_claims_the_given_origins_only(tmp_path: Path) -> None:
     paths = (tmp_path / name for name in "abc")
-    one, other, third = (everwrite.open(path, "os") for path in paths)
+    one, other, third = (open_database(path, "os") for path in paths)
     with one, other, third:
         wanted, unwanted = keys_in({3}, 4), keys_in({5}, 4)
         for key in wanted + unwanted:
@@ -365,7 +365,7 @@ def test_a_resync_of_some_partitions_claims_the_given_origins_only(tmp_path: Pat
 
 
 def test_a_resync_behind_the_horizon_settles_only_the_partitions_it_is_about(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         keys = keys_in({3}, 3) + keys_in({5}, 3) + keys_in({7}, 3)
         for key in keys:
             one[key] = b"1"
@@ -387,7 +387,7 @@ def test_a_resync_behind_the_horizon_settles_only_the_partitions_it_is_about(tmp
 
 
 def test_a_selected_claim_whose_partitions_make_no_sense_is_refused(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         one[b"k"] = b"1"
         for body in (b"", b"\4", b"\4\1", b"\xff\1\1", b"\4\1\1\1"):
             with pytest.raises(ProtocolError, match="claim"):
@@ -398,7 +398,7 @@ def test_a_selected_claim_whose_partitions_make_no_sense_is_refused(tmp_path: Pa
 def test_a_partition_that_becomes_unfilled_while_tables_are_merged_keeps_its_contexts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with everwrite.open(tmp_path / "a", "os") as db:
+    with open_database(tmp_path / "a", "os") as db:
         for key in keys_in({1, 2}, 40):
             db[key] = b"1"
             del db[key]
@@ -421,7 +421,7 @@ def test_a_partition_that_becomes_unfilled_while_tables_are_merged_keeps_its_con
 
 def test_nothing_is_collected_that_a_restart_would_miss_while_a_partition_is_unfilled_once_more(tmp_path: Path) -> None:
     files = MemoryFiles()
-    with everwrite.open("a", "os", background=False, files=files) as db:
+    with open_database("a", "os", background=False, files=files) as db:
         (key,) = keys_in({1}, 1)
         db[key] = b"1"
         del db[key]
@@ -434,7 +434,7 @@ def test_nothing_is_collected_that_a_restart_would_miss_while_a_partition_is_unf
         assert not flushed_horizon(db._keyspace)
         db.commit()
         files.crash()
-    with everwrite.open("a", "os", background=False, files=files) as db:
+    with open_database("a", "os", background=False, files=files) as db:
         assert not flushed_horizon(db._keyspace)
         db.compact()
         assert flushed_horizon(db._keyspace)
@@ -443,11 +443,11 @@ def test_nothing_is_collected_that_a_restart_would_miss_while_a_partition_is_unf
 LOOK_BESIDE_A_THREAD = """
 import sys
 import threading
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.replica.repair.leaf_scan import keys_in
 
 looked = threading.Event()
-with everwrite.open(sys.argv[1], "os") as db:
+with open_database(sys.argv[1], "os") as db:
     for number in range(500):
         db[b"%d" % number] = b"v"
 
@@ -472,7 +472,7 @@ def test_a_look_for_keys_never_waits_for_the_lock_with_the_gil(tmp_path: Path) -
 
 def test_a_resync_of_everything_says_nothing_of_partitions_that_are_yet_to_be_filled(tmp_path: Path) -> None:
     paths = (tmp_path / name for name in "abc")
-    one, other, third = (everwrite.open(path, "os") for path in paths)
+    one, other, third = (open_database(path, "os") for path in paths)
     with one, other, third:
         held, lacking = keys_in({3}, 3), keys_in({5}, 3)
         for key in held + lacking:
@@ -500,7 +500,7 @@ def test_a_resync_of_everything_says_nothing_of_partitions_that_are_yet_to_be_fi
 
 
 def test_a_resync_begins_anew_when_a_partition_is_let_go_of_meanwhile(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "a", "os") as one, everwrite.open(tmp_path / "b", "os") as other:
+    with open_database(tmp_path / "a", "os") as one, open_database(tmp_path / "b", "os") as other:
         keys = keys_in({3}, 3) + keys_in({5}, 3)
         for key in keys:
             one[key] = b"1" * (1 << 20)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import StorageError
 from everwrite.fs.memory_files import MemoryFiles
@@ -126,7 +126,7 @@ def test_identity_has_version_2_only_when_the_first_release_must_refuse_it() -> 
 
 @pytest.mark.slow
 def test_backup_and_salvage_keep_the_rule(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "store", "os") as db:
+    with open_database(tmp_path / "store", "os") as db:
         db.set_placement(PINNED)
         fill(db)
         db.compact()
@@ -137,7 +137,7 @@ def test_backup_and_salvage_keep_the_rule(tmp_path: Path) -> None:
     (tmp_path / "store" / "IDENTITY").unlink()
     salvage(tmp_path / "store", tmp_path / "without identity")
     for name in ("restored", "salvaged", "without identity"):
-        with everwrite.open(tmp_path / name, "os") as db:
+        with open_database(tmp_path / name, "os") as db:
             assert (db.placement, db.digest_leaves()) == (PINNED, leaves)
 
 

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 import everwrite
-from everwrite import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings import access
 from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.replica.space.test_garbage_collection import (
@@ -77,7 +77,7 @@ class Cluster:
 
     def open(self, index: int, now_ms: int) -> EngineStore:
         return EngineStore(
-            everwrite.open(
+            open_database(
                 "/data",
                 files=self.files[index],
                 background=False,

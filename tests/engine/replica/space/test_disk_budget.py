@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import ReadOnlyError
 from tests.support import eventually
 from tests.support.volumes import fill, volume
@@ -24,7 +24,7 @@ def root():
 
 
 def open_store(root):
-    return everwrite.open(root / "db", "os", background=False)
+    return open_database(root / "db", "os", background=False)
 
 
 def value(number):
@@ -99,7 +99,7 @@ def test_a_value_that_does_not_fit_is_refused_alone(root):
 
 @pytest.mark.slow
 def test_the_log_that_members_lack_gives_way_to_data(root):
-    with everwrite.open(root / "db", "os", background=False, log_keep_bytes=None) as db:
+    with open_database(root / "db", "os", background=False, log_keep_bytes=None) as db:
         load(db, [*range(10)] * 100)
         assert db.stats()["log_bytes"] > CAPACITY // 4
         load(db, range(CAPACITY * 2 // 3 // VALUE_BYTES))
@@ -241,7 +241,7 @@ def succeeds(write, *arguments):
 @pytest.mark.parametrize("in_one_map", [False, True])
 def test_more_tombstones_than_the_reserve_holds_do_not_wedge_the_store(in_one_map):
     chance, names = random.Random(0), []
-    with volume(48 << 20) as root, everwrite.open(root / "db", "os") as db:
+    with volume(48 << 20) as root, open_database(root / "db", "os") as db:
         entries = db.map(b"map") if in_one_map else db
         while len(names) < 220_000:
             names.append(chance.randbytes(16).hex().encode())
@@ -258,7 +258,7 @@ def test_more_tombstones_than_the_reserve_holds_do_not_wedge_the_store(in_one_ma
 @pytest.mark.slow
 def test_deletes_alone_free_a_volume_without_a_free_byte(root, restart):
     with ExitStack() as stack:
-        db = stack.enter_context(open_store(root) if restart else everwrite.open(root / "db", "os"))
+        db = stack.enter_context(open_store(root) if restart else open_database(root / "db", "os"))
         for number in range(800):
             retry(load, db, [number])
         while not db.disk.is_full:
@@ -267,7 +267,7 @@ def test_deletes_alone_free_a_volume_without_a_free_byte(root, restart):
         if restart:
             db.close()
             fill(root)
-            db = stack.enter_context(everwrite.open(root / "db", "os"))
+            db = stack.enter_context(open_database(root / "db", "os"))
         assert not succeeds(load, db, [800])
         for number in range(800):
             if number % 4:

@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import everwrite
-from everwrite import Database, LogCutError, Stability
+from everwrite import LogCutError, Stability
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.stability import InStreamReport, decode_report, encode_report, stable_horizon
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
@@ -26,7 +27,7 @@ Exchange = Callable[[Database, Database], object]
 
 
 def open_store(store_id: int, files: MemoryFiles | None = None, **options: int) -> Database:
-    return everwrite.open(
+    return open_database(
         "/data", "os", files=files or MemoryFiles(), background=False, store_id=store_id, now_ms=START_MS, **options
     )
 
@@ -247,12 +248,12 @@ def test_what_the_log_holds_before_the_horizon_is_replayed(flushed: bool) -> Non
 
 
 def test_a_backup_carries_the_horizon(tmp_path) -> None:
-    with everwrite.open(tmp_path / "store", "os") as db:
+    with open_database(tmp_path / "store", "os") as db:
         db[b"k"] = b"v"
         horizon = db.collect().horizon
         db.backup(tmp_path / "backup")
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
-    with everwrite.open(tmp_path / "restored", "os") as db:
+    with open_database(tmp_path / "restored", "os") as db:
         assert db.horizon == horizon
         assert dict(db) == {b"k": b"v"}
 
@@ -427,7 +428,7 @@ class Cluster:
 
     def open(self, index: int, now_ms: int = START_MS) -> EngineStore:
         return EngineStore(
-            everwrite.open(
+            open_database(
                 "/data",
                 files=self.files[index],
                 background=False,

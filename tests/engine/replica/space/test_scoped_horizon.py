@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.api.garbage_collection import collect
 from everwrite.crdt.clock import merge
 from everwrite.crdt.horizons import Horizon, decode_horizon
@@ -28,7 +28,7 @@ LEFT = [b"eu:kept", b"global"]
 def opened(tmp_path):
     with ExitStack() as stack:
         yield lambda name: stack.enter_context(
-            everwrite.open(tmp_path / name, "os", background=False, segment_bytes=1 << 20)
+            open_database(tmp_path / name, "os", background=False, segment_bytes=1 << 20)
         )
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support import eventually
 from tests.support.native import WatchedFiles
@@ -19,7 +20,7 @@ VALUE = b"x" * 1000
 @pytest.mark.slow
 def test_a_writer_that_looks_is_told_before_its_commits_wait(tmp_path: Path) -> None:
     flushed, done = threading.Event(), threading.Event()
-    with everwrite.open(tmp_path, "os", memtable_bytes=1 << 17) as store:
+    with open_database(tmp_path, "os", memtable_bytes=1 << 17) as store:
         store.writers_look = True
         store.before_flush = flushed.wait
         written = 0
@@ -54,7 +55,7 @@ def test_on_a_full_disk_nobody_waits_for_a_flush() -> None:
 
     stands = threading.Event()
     files = WatchedFiles(MemoryFiles(), fault)
-    with everwrite.open("/db", "os", memtable_bytes=1 << 17, segment_bytes=1 << 20, files=files) as store:
+    with open_database("/db", "os", memtable_bytes=1 << 17, segment_bytes=1 << 20, files=files) as store:
         store.writers_look = True
         store.before_flush = stands.wait
         written = 0
@@ -77,7 +78,7 @@ def test_on_a_full_disk_nobody_waits_for_a_flush() -> None:
 def test_stores_with_the_same_writes_flush_at_different_fills() -> None:
     def first_flush() -> int:
         files, written = MemoryFiles(), 0
-        with everwrite.open("/data", "os", files=files, memtable_bytes=1 << 20) as store:
+        with open_database("/data", "os", files=files, memtable_bytes=1 << 20) as store:
             while not store.stats()["flushes"] + store.stats()["frozen"]:
                 store[b"%08d" % written] = VALUE
                 written += 1

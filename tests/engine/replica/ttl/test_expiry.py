@@ -6,6 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.api.expiry import repair_all
 from everwrite.crdt.stability import encode_report
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
@@ -369,7 +370,7 @@ def test_compaction_of_a_shared_store_removes_no_expired_key():
 
 @pytest.mark.slow
 def test_a_lone_store_frees_expired_keys_in_the_background(tmp_path):
-    with everwrite.open(tmp_path, "os") as db:
+    with open_database(tmp_path, "os") as db:
         db.put(KEY, b"value", ttl=0.01)
         eventually(lambda: db.key_count() == 0)
 

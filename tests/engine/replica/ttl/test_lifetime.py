@@ -8,13 +8,13 @@ import weakref
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 
 SCAN_IN_A_CYCLE = """
 import gc, sys
-import everwrite
+from everwrite.api.database import open_database
 
-db = everwrite.open(sys.argv[1], "os", background=False)
+db = open_database(sys.argv[1], "os", background=False)
 db.put_many({b"%05d" % n: b"v" * 100 for n in range(20_000)})
 view = db.snapshot() if sys.argv[2] == "snapshot" else db
 scan = view.scan()
@@ -28,17 +28,17 @@ else:
     cycle.append(cycle)
 del db, view, scan, cycle
 gc.collect()
-with everwrite.open(sys.argv[1], "os") as db:
+with open_database(sys.argv[1], "os") as db:
     print(len(db))
 """
 
 STORE_IN_A_CYCLE = """
 import gc, os, sys
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 
 def drop_store():
-    db = everwrite.open(sys.argv[1], "os", background=False, files=MemoryFiles() if sys.argv[2] == "memory" else None)
+    db = open_database(sys.argv[1], "os", background=False, files=MemoryFiles() if sys.argv[2] == "memory" else None)
     db[b"in a table"] = b""
     db.compact()
     db[b"in the log"] = b""
@@ -62,7 +62,7 @@ def test_a_dropped_store_is_freed_without_the_cycle_collector(tmp_path):
     gc.disable()
     try:
         before = components()
-        db = everwrite.open(tmp_path, "os", background=False)
+        db = open_database(tmp_path, "os", background=False)
         db[b"key"] = b"value"
         db.compact()
         assert components() == before + 3

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
 from everwrite.storage import manifest
@@ -256,7 +257,7 @@ def test_a_stable_record_is_collected_with_the_content_that_it_kept():
 
 def test_the_feed_and_a_backup_show_no_ended_content(tmp_path):
     (a,) = sharing(1)
-    with everwrite.open(tmp_path / "store", "os", background=False, now_ms=NOW_MS) as b:
+    with open_database(tmp_path / "store", "os", background=False, now_ms=NOW_MS) as b:
         exchange(a, b)
         b.set(KEY).add(b"added")
         a.persist(KEY)
@@ -266,7 +267,7 @@ def test_the_feed_and_a_backup_show_no_ended_content(tmp_path):
         assert [(each.op, each.elements) for each in feed.poll(0)] == [("set", {b"new": True})]
         b.backup(tmp_path / "backup")
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
-    with everwrite.open(tmp_path / "restored", background=False, now_ms=NOW_MS + 20_000) as restored:
+    with open_database(tmp_path / "restored", background=False, now_ms=NOW_MS + 20_000) as restored:
         assert restored.verify().ok
         assert set(restored.set(KEY)) == {b"new"}
         resync(restored, a)
@@ -310,7 +311,7 @@ def test_a_record_does_not_grow_with_the_lifetimes():
 
 @pytest.mark.parametrize("finalized", [False, True])
 def test_only_records_raise_the_manifest_version(tmp_path, finalized):
-    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
+    with open_database(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
         send_changes(sharing(1, keys=())[0], db)
         db.enable_lifetime_records(finalized)
         db.set(KEY).add(b"old")
@@ -327,7 +328,7 @@ def test_only_records_raise_the_manifest_version(tmp_path, finalized):
 def test_a_store_that_has_only_received_a_record_is_closed_as_newer(tmp_path):
     _, sender = sharing(2)
     del sender[KEY]
-    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
+    with open_database(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
         resync(sender, db)
     path = tmp_path / "tables" / "manifest"
     assert manifest.decode(path.read_bytes(), str(path)).version == 5

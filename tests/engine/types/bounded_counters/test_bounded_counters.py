@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings import ordered_access
 from everwrite.bindings.discarded import take_notes
 from everwrite.errors import GapError, InsufficientRightsError, OverflowError, WrongTypeError
@@ -27,7 +26,7 @@ START_MS = 1_700_000_000_000
 
 def open_store(number: int, files: MemoryFiles | None = None) -> Database:
     files = files or MemoryFiles()
-    return everwrite.open("/data", "os", files=files, background=False, store_id=number, now_ms=START_MS)
+    return open_database("/data", "os", files=files, background=False, store_id=number, now_ms=START_MS)
 
 
 @pytest.fixture

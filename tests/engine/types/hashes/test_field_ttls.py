@@ -5,6 +5,7 @@ import random
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import access
 from everwrite.tools.doctor import salvage
 from tests.support import native
@@ -197,7 +198,7 @@ def test_expired_fields_leave_nothing_behind(pair):
 
 def test_ttls_and_fractions_survive_restart_backup_and_salvage(tmp_path):
     far = 10**9
-    with everwrite.open(tmp_path / "store", "os") as db:
+    with open_database(tmp_path / "store", "os") as db:
         native.increment_float(db, KEY, b"n", b"1.25")
         expire(db, b"n", far)
         db.compact()
@@ -207,7 +208,7 @@ def test_ttls_and_fractions_survive_restart_backup_and_salvage(tmp_path):
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
     salvage(tmp_path / "store", tmp_path / "salvaged")
     for name in ("store", "restored", "salvaged"):
-        with everwrite.open(tmp_path / name, "os") as db:
+        with open_database(tmp_path / name, "os") as db:
             assert shown(db) == {b"a": (b"x", far + 1), b"n": (b"1.25", far)}
             assert db.verify().ok
 

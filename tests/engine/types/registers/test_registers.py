@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings import access, register_access
 from everwrite.crdt.batch import CHANGES, STATES, encode_batch
 from everwrite.types.table import KIND_NAMES
@@ -172,10 +172,10 @@ def test_a_deadline_ends_every_type(db: Database, kind: str) -> None:
 
 
 def test_writes_survive_a_restart(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path, "os") as db:
+    with open_database(tmp_path, "os") as db:
         for kind, write in WRITERS.items():
             write(db, kind.encode())
-    with everwrite.open(tmp_path, "os") as db:
+    with open_database(tmp_path, "os") as db:
         assert {kind: db.kind(kind.encode()) for kind in WRITERS} == {kind: kind for kind in WRITERS}
         assert db.multi(b"multi").values == (b"v",)
         assert db.hyperloglog(b"hyperloglog").count() == 1

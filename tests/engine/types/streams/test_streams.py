@@ -12,7 +12,7 @@ import msgpack
 import pytest
 
 import everwrite
-from everwrite.api.database import Database
+from everwrite.api.database import Database, open_database
 from everwrite.bindings import access, stream_access
 from everwrite.bindings.stream_access import MIN_ID
 from tests.reference.stream_groups import Consumer, Group, Pending, Stream
@@ -370,7 +370,7 @@ def test_a_copy_has_the_entries_groups_and_concurrent_records(regions: Regions) 
 
 
 def test_a_stream_survives_a_restart_a_backup_and_a_resync(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "data", "os") as store:
+    with open_database(tmp_path / "data", "os") as store:
         for value in (b"one", b"two", b"three"):
             add(store, value)
         deliver(store, 2)
@@ -378,7 +378,7 @@ def test_a_stream_survives_a_restart_a_backup_and_a_resync(tmp_path: Path) -> No
         store.backup(tmp_path / "backup")
     everwrite.restore(tmp_path / "backup", tmp_path / "restored")
     for name in ("data", "restored"):
-        with everwrite.open(tmp_path / name, "os") as store, open_store(7) as new:
+        with open_database(tmp_path / name, "os") as store, open_store(7) as new:
             everwrite.sync(store, new)
             assert elements(store) == elements(new) == before
             assert (store.kind(KEY), store.why(KEY)["type"], store.verify().ok) == ("stream", "stream", True)

@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.commands.handlers.command_table import BY_NAME, TABLE
 from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.commands.resp.glob import matches
@@ -82,7 +83,7 @@ def test_types_that_redis_lacks_are_named_explained_and_refused(host: Serving, p
 
 
 def test_an_increment_that_is_concurrent_with_a_set_has_the_type_siblings(tmp_path: Path) -> None:
-    with served(tmp_path / "a") as host, host.connect() as peer, everwrite.open(tmp_path / "b", "os") as other:
+    with served(tmp_path / "a") as host, host.connect() as peer, open_database(tmp_path / "b", "os") as other:
         for store in (host.store, other):
             store.set_policies({b"n": "siblings"})
         other[b"n"] = b"7"
@@ -299,7 +300,7 @@ def test_every_command_is_found_in_any_case(peer: Peer) -> None:
 
 def test_damage_is_an_error_and_not_an_absence(tmp_path: Path) -> None:
     """A flipped byte in a table: GET and MGET say so, other keys are served."""
-    with everwrite.open(tmp_path, "os", memtable_bytes=1 << 16, background=False) as store:
+    with open_database(tmp_path, "os", memtable_bytes=1 << 16, background=False) as store:
         for number in range(2000):
             store[b"key%06d" % number] = b"v" * 100
     tables = sorted((tmp_path / "tables").glob("*.table"))
@@ -316,7 +317,7 @@ def test_damage_is_an_error_and_not_an_absence(tmp_path: Path) -> None:
             assert tables[0].name.encode() in reply
         assert {replies[key] for key in keys if key not in damaged} == {b"$100\r\n" + b"v" * 100 + b"\r\n"}
     # At SERIAL the exception makes the command wait for the repair.
-    with everwrite.open(tmp_path, "os", background=False) as store:
+    with open_database(tmp_path, "os", background=False) as store:
         for name, end in ((b"GET", 0), (b"INCR", 1 << 63)):
             with pytest.raises(everwrite.CorruptionError, match=tables[0].name) as caught:
                 run_windowed(store, [name, damaged[0].encode()], 2, end)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.combination.clients import words_of
 from tests.combination.tables.commands import CASES
@@ -23,7 +24,7 @@ STEP_BYTES = 30  # less than any change
 
 @contextmanager
 def connected(space):
-    with everwrite.open("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
+    with open_database("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
         host = Serving(store)
         try:
             with host.connect() as peer:

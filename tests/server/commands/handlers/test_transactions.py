@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from tests.support.differential import Both, commands_of, decode, random_commands
 from tests.support.serving import request, served
 
@@ -106,7 +106,7 @@ def test_random_transactions_match_redis(both: Both) -> None:
 
 
 def test_a_transaction_is_one_group_in_the_log(tmp_path: Path) -> None:
-    with served(tmp_path / "one") as host, host.connect() as peer, everwrite.open(tmp_path / "other") as other:
+    with served(tmp_path / "one") as host, host.connect() as peer, open_database(tmp_path / "other") as other:
         for command in commands_of("multi / set a 1 / time / mset b 2 c 3 / del a"):
             peer.ask(*command)
         assert len(host.store) == 0

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.util.native_loop import NativeLoop
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
 from tests.support import eventually_async
@@ -22,7 +22,7 @@ async def ping(stream):
 
 @pytest.fixture
 def hosts(tmp_path):
-    with everwrite.open(tmp_path / "a", durability="os") as a, everwrite.open(tmp_path / "b", durability="os") as b:
+    with open_database(tmp_path / "a", durability="os") as a, open_database(tmp_path / "b", durability="os") as b:
         yield Serving(a), Serving(b)
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import CorruptionError, LockedError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import RingFile
@@ -25,7 +25,7 @@ def test_an_interrupted_move_is_resumed(tmp_path, monkeypatch, renames):
                 next(left)
             super().rename_file(source, target)
 
-    with everwrite.open(tmp_path) as db:
+    with open_database(tmp_path) as db:
         db[b"key"] = b"value"
     for name in ("ring-votes", "config-votes"):
         RingFile(tmp_path, name).save(b"vote")
@@ -37,12 +37,12 @@ def test_an_interrupted_move_is_resumed(tmp_path, monkeypatch, renames):
     assert aside.rebuilding
     assert "earlier damaged store" in aside.obstacle()
     assert [RingFile(tmp_path, name).load() for name in ("ring-votes", "config-votes")] == [b"vote", None]
-    with everwrite.open(tmp_path) as new, everwrite.open(aside.path) as old:
+    with open_database(tmp_path) as new, open_database(aside.path) as old:
         assert (dict(new), dict(old)) == ({}, {b"key": b"value"})
 
 
 def test_an_open_store_stays(tmp_path):
-    with everwrite.open(tmp_path), pytest.raises(LockedError):
+    with open_database(tmp_path), pytest.raises(LockedError):
         Quarantine(tmp_path).set_aside()
     assert not list(tmp_path.glob("damaged*"))
 
@@ -62,7 +62,7 @@ def test_retained_log_gives_way_to_the_new_store(tmp_path, monkeypatch, is_manif
     def size(pattern):
         return sum(path.stat().st_size for path in tmp_path.glob(pattern))
 
-    with everwrite.open(tmp_path, "os", segment_bytes=4096) as db:
+    with open_database(tmp_path, "os", segment_bytes=4096) as db:
         for number in range(200):
             db[b"%d" % (number % 20)] = os.urandom(1000)
         db.compact(keep_log=True)
@@ -77,7 +77,7 @@ def test_retained_log_gives_way_to_the_new_store(tmp_path, monkeypatch, is_manif
     aside.set_aside()
     assert 0 <= logged - size("damaged/wal/*.log") - 2 * size("damaged/tables/*") < 10_000
     if not is_manifest_damaged:
-        with everwrite.open(aside.path) as old:
+        with open_database(aside.path) as old:
             assert len(old) == 20
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.positions import Positions
@@ -59,7 +59,7 @@ def test_a_weaker_durability_does_not_wait_for_a_silent_replica(sealing):
 
 
 def test_a_fill_raises_the_cut_of_its_own_partitions_and_a_key_state_raises_none(tmp_path):
-    with everwrite.open(tmp_path) as store:
+    with open_database(tmp_path) as store:
         Positions(store, "region", dict).note_joined({A: 90})
         Positions(store, "region", dict).note_filled([(A, 70, b""), (A, 80, b"\6")], b"\3")
         restarted = Positions(store, "region", dict)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.common.placement.topology import TopologyView
@@ -37,7 +37,7 @@ class BankNode(Node):
     was_torn = False
 
     def make_store(self, store_id: int) -> Any:
-        self.db = everwrite.open(
+        self.db = open_database(
             "/data", files=MemoryFiles(), background=False, store_id=store_id, now_ms=self.clock_ms()
         )
         self.version = RingMemory()

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import everwrite
-from everwrite import Database
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.effects import CachesChanged, Effect, KeysChanged
@@ -39,7 +38,7 @@ class Region(Network):
     def store_of(self, node: Node) -> Database:
         if node.name not in self.stores:
             files = MemoryFiles()
-            self.stores[node.name] = everwrite.open(
+            self.stores[node.name] = open_database(
                 "/data", "os", files=files, background=False, store_id=9, now_ms=EPOCH_MS
             )
         return self.stores[node.name]

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.replicator.topology.backfills import Backfills
 from everwrite.server.replication.replicator.topology.log_order import STALLED_SECONDS
@@ -32,8 +33,8 @@ class RealNode(Node):
     def make_store(self, store_id: int) -> Any:
         return self.open_store(store_id)
 
-    def open_store(self, store_id: int) -> everwrite.Database:
-        self.db = everwrite.open(
+    def open_store(self, store_id: int) -> Database:
+        self.db = open_database(
             "/data", files=self.files, background=False, store_id=store_id, now_ms=self.clock_ms(), **self.options
         )
         return self.db
@@ -42,7 +43,7 @@ class RealNode(Node):
         self.db.set_time(self.clock_ms())
         super().call(name, *arguments)
 
-    def writes(self) -> everwrite.Database:
+    def writes(self) -> Database:
         """The store, with its clock set: for one write."""
         self.db.set_time(self.clock_ms())
         return self.db
@@ -104,12 +105,12 @@ def test_removals_behind_a_cut_link_are_pulled_many_at_once_without_backfills(mo
 
 
 @pytest.fixture
-def edit() -> Iterator[Callable[[everwrite.Database, list[bytes]], None]]:
+def edit() -> Iterator[Callable[[Database, list[bytes]], None]]:
     """Appends to keys of a store, which only a frontend logs as edits."""
     with ExitStack() as stack:
         clients = {}
 
-        def append(db: everwrite.Database, keys: list[bytes]) -> None:
+        def append(db: Database, keys: list[bytes]) -> None:
             if db.store_id not in clients:
                 host = Serving(db)
                 stack.callback(host.frontend.close_all)
@@ -162,7 +163,7 @@ def test_a_backlog_pulls_nothing_for_changes_that_build_on_each_other(edit: Any)
 
 def test_needs_are_what_applying_asks_for() -> None:
     stores = [
-        everwrite.open("/data", files=MemoryFiles(), background=False, store_id=number, now_ms=10**12)
+        open_database("/data", files=MemoryFiles(), background=False, store_id=number, now_ms=10**12)
         for number in (1, 2, 3)
     ]
     us, eu, ap = stores
@@ -261,7 +262,7 @@ def test_who_is_far_behind_gets_what_was_overwritten_once(keys: int, resyncs: in
 
 def test_resyncs_from_two_stores_at_once_are_both_taken() -> None:
     stores = [
-        everwrite.open("/data", files=MemoryFiles(), background=False, store_id=number, now_ms=10**12)
+        open_database("/data", files=MemoryFiles(), background=False, store_id=number, now_ms=10**12)
         for number in (1, 2, 3)
     ]
     us, eu, ap = stores

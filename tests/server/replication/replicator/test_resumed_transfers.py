@@ -8,7 +8,7 @@ from itertools import islice
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import StorageError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.sending.resync_cursor import ResyncCursor
@@ -218,15 +218,15 @@ def test_a_saved_resync_names_no_erased_key():
 
 @pytest.mark.parametrize("directory", ["same", "older"])
 def test_a_saved_resync_needs_a_store_that_has_all_it_claims(tmp_path, directory):
-    with everwrite.open(tmp_path / "same", "os") as db:
+    with open_database(tmp_path / "same", "os") as db:
         db.put_many({b"%04d" % number: bytes(VALUE_BYTES) for number in range(100)})
     shutil.copytree(tmp_path / "same", tmp_path / "older")
-    with everwrite.open(tmp_path / "same", "os") as db:
+    with open_database(tmp_path / "same", "os") as db:
         db[b"last"], first = b"", ResyncCursor()
         assert len([*islice(db.resync_batches({}, cursor=first), 20)]) == 20
     resumed = ResyncCursor.decode(first.encode(lambda _: False))
     assert resumed.rewind(20)
-    with everwrite.open(tmp_path / directory, "os") as db:
+    with open_database(tmp_path / directory, "os") as db:
         next(db.resync_batches({}, cursor=resumed))
     assert (resumed.id == first.id) == (directory == "same")
 
@@ -385,7 +385,7 @@ def test_quorum_reads_fetch_large_keys_one_after_the_other():
     network.nodes["us-c"].halt()
     keys = [b"large", b"larger"]
     # Written by a store whose log never arrives.
-    with everwrite.open("/data", files=MemoryFiles(), background=False, now_ms=asking.clock_ms()) as gone:
+    with open_database("/data", files=MemoryFiles(), background=False, now_ms=asking.clock_ms()) as gone:
         for key in keys:
             gone.set(key).add(*(b"%0500d" % number for number in range(400)))
         gone[b"small"] = b"v"

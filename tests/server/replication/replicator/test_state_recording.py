@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
@@ -37,7 +37,7 @@ class StoreNode(Node):
         return self.open(store_id)
 
     def open(self, store_id):
-        self.db = everwrite.open("/data", files=self.files, background=False, store_id=store_id, now_ms=self.clock_ms())
+        self.db = open_database("/data", files=self.files, background=False, store_id=store_id, now_ms=self.clock_ms())
         join_in_steps(self.db)
         return self.db
 

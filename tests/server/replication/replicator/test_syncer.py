@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from everwrite import Database
+from everwrite.api.database import Database
 from everwrite.errors import ClosedError, StorageError
 from everwrite.server.replication.replicator.syncer import Syncer
 from tests.support.native import FaultyFiles

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import load
 from tests.support import native
@@ -145,7 +145,7 @@ def test_more_keys_expire_than_one_pass_reports(both: Both, listener: Both) -> N
 
 
 def test_a_ttl_that_arrives_after_its_end_is_announced(tmp_path) -> None:
-    with everwrite.open(tmp_path / "remote", background=False, now_ms=int(time.time() * 1000) - 60_000) as remote:
+    with open_database(tmp_path / "remote", background=False, now_ms=int(time.time() * 1000) - 60_000) as remote:
         remote[b"k"] = b"v"
         native.expire_at(remote, b"k", remote.wall_ms() + 1000)
         with served(tmp_path / "local") as host, Peer(host.port) as peer:

@@ -21,7 +21,7 @@ import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.requests.connections.client import Client
 from everwrite.server.requests.connections.latency import LATENCY_BOUNDS
@@ -349,7 +349,7 @@ def test_quit_closes_after_its_reply(host: Serving) -> None:
 
 def test_a_failed_commit_answers_no_write_and_no_read_that_saw_it() -> None:
     files = MemoryFiles()
-    with everwrite.open("/db", files=files, background=False) as store:
+    with open_database("/db", files=files, background=False) as store:
         host = Serving(store)
         with host.connect() as writer, host.connect() as reader:
             assert ask(host, writer, "SET", "k", "old") == b"+OK\r\n"
@@ -379,7 +379,7 @@ def test_a_failed_commit_answers_no_write_and_no_read_that_saw_it() -> None:
 def test_a_failed_commit_replaces_each_reply_of_its_round_once(commands: list[str], replies: int) -> None:
     files = MemoryFiles()
     files.fail("map", times=-1)  # a mapped log has no write that could fail
-    with everwrite.open("/db", "os", files=files, background=False) as store:
+    with open_database("/db", "os", files=files, background=False) as store:
         host = Serving(store)
         with host.connect() as peer:
             assert ask(host, peer, "SET", "k", "old") == b"+OK\r\n"
@@ -394,7 +394,7 @@ def test_a_failed_commit_replaces_each_reply_of_its_round_once(commands: list[st
 def test_a_store_that_damage_has_stopped_gives_transient_errors(durability: str) -> None:
     files = MemoryFiles()
     options = {"mapped_reads": False, "block_cache_bytes": 0, "pack_bytes": 0}
-    with everwrite.open("/db", durability, files=files, background=False, **options) as store:
+    with open_database("/db", durability, files=files, background=False, **options) as store:
         host = Serving(store)
         with host.connect() as peer:
             assert ask(host, peer, "HSET", "h", "f", "old") == b":1\r\n"
@@ -417,7 +417,7 @@ def test_a_store_that_damage_has_stopped_gives_transient_errors(durability: str)
 def test_a_full_disk_refuses_writes_and_nothing_else(durability: str) -> None:
     space = Space(at=1 << 30)
     files = WatchedFiles(MemoryFiles(), space)
-    with everwrite.open("/db", durability, files=files, background=False) as store:
+    with open_database("/db", durability, files=files, background=False) as store:
         host = Serving(store)
         with host.connect() as peer:
             assert ask(host, peer, "SET", "k", "old") == b"+OK\r\n"
@@ -616,7 +616,7 @@ async def test_the_loop_reports_writes_and_ends_when_closed(tmp_path: Path) -> N
         nonlocal writes
         writes += 1
 
-    with everwrite.open(tmp_path, "os") as store:
+    with open_database(tmp_path, "os") as store:
         host = Serving(store)
         async with trio.open_nursery() as nursery:
             host.peers.replicate = on_write

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.digest import partition_of
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.settings.consistency import Level
@@ -264,7 +264,7 @@ def test_an_fsync_stalls_only_the_replies_that_depend_on_it() -> None:
             syncing.set()
             proceed.wait()
 
-    with everwrite.open("/db", files=WatchedFiles(MemoryFiles(), stall), background=False) as store:
+    with open_database("/db", files=WatchedFiles(MemoryFiles(), stall), background=False) as store:
         host = Serving(store)
         try:
             with host.connect() as writer, host.connect() as reader, host.connect() as other:

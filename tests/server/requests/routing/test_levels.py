@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.read_repair import question
 from everwrite.server.common.settings.consistency import Level
@@ -466,7 +466,7 @@ def test_draining_waits_for_acknowledgements(region: Region) -> None:
 def test_a_failed_commit_is_told_instead_of_held() -> None:
     files = MemoryFiles()
     files.mkdir("/data")
-    with everwrite.open("/data", durability="always", files=files) as store:
+    with open_database("/data", durability="always", files=files) as store:
         region = Region(Serving(store))
         with region.host.connect() as peer:
             peer.send(request("SET", "k", "v"))

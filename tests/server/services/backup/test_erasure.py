@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import pytest
 import redis
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings.discarded import LOST, Discarded
 from everwrite.server.control.erasure import agent
 from everwrite.server.services.backup.key_writer import KeyWriter
@@ -155,7 +155,7 @@ def test_an_offline_restore_applies_the_erasures_of_any_later_source(ew, tmp_pat
     def restored(backup, source, name):
         erased = ew.json("restore", backup, name, "--erasures-from", source)["erased"]
         found = files_with(tmp_path / name, MARKER)
-        with everwrite.open(tmp_path / name) as store:
+        with open_database(tmp_path / name) as store:
             return erased, [*store], bool(found), store.verify().ok
 
     with serving(tmp_path / "node") as node:

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import redis
 
-import everwrite
 from everwrite import Client
+from everwrite.api.database import open_database
 from everwrite.bindings import access, ordered_access
 from everwrite.errors import BackupError
 from everwrite.server.commands.handlers.internal import loading
@@ -377,7 +377,7 @@ def test_an_interrupted_restore_leaves_no_partial_key(ew, server, monkeypatch):
 
 @pytest.mark.slow
 def test_a_sketch_with_another_hash_function_than_the_new_clusters_is_named(ew, server, tmp_path):
-    with everwrite.open(tmp_path / "old" / "data") as store:
+    with open_database(tmp_path / "old" / "data") as store:
         store.hyperloglog(b"visitors").add(b"one")
     with serving(tmp_path / "old") as old:
         ew.backup(old)

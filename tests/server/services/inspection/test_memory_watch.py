@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.services.inspection.memory_watch import REGROW_SECONDS, MemoryWatch
@@ -22,7 +22,7 @@ def test_the_default_shares_fit(mebibytes):
 
 @pytest.fixture
 def store(tmp_path):
-    with everwrite.open(tmp_path, "os", block_cache_bytes=CACHE, mapped_reads=False, background=False) as store:
+    with open_database(tmp_path, "os", block_cache_bytes=CACHE, mapped_reads=False, background=False) as store:
         for number in range(3000):
             store[b"%d" % number] = random.Random(number).randbytes(1000)
         store.compact()

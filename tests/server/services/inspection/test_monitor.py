@@ -5,7 +5,7 @@ import json
 import pytest
 import redis
 
-from everwrite import Database
+from everwrite.api.database import Database
 from everwrite.server.common.util.stalls import CAUSES
 from everwrite.server.services.inspection.monitor import WINDOW_SAMPLES, seconds_until_full
 from tests.server.commands.auth.conftest import PASSWORD, running

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from starlette.types import ASGIApp
 
 import everwrite
+from everwrite.api.database import Database, open_database
 from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.commands.resp.resp import encode
@@ -330,7 +331,7 @@ def test_the_openapi_document_describes_every_route() -> None:
 class StoreNode(FakeNode):
     """A node with a real store below it."""
 
-    def __init__(self, store: everwrite.Database) -> None:
+    def __init__(self, store: Database) -> None:
         super().__init__()
         self.store = self.intake.data = store  # type: ignore[assignment]
 
@@ -338,7 +339,7 @@ class StoreNode(FakeNode):
 @pytest.fixture
 def real(tmp_path: Path) -> Iterator[StoreNode]:
     """A node on an empty store."""
-    with everwrite.open(tmp_path / "store", durability="os") as store:
+    with open_database(tmp_path / "store", durability="os") as store:
         yield StoreNode(store)
 
 
@@ -409,7 +410,7 @@ def test_a_ttl_shows_as_a_deadline_and_a_put_without_one_removes_it(real: StoreN
 
 def test_a_full_disk_refuses_writes_alone_and_is_measured() -> None:
     space = Space(at=1 << 30)
-    with everwrite.open("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
+    with open_database("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
         node = StoreNode(store)
         assert call(node, "PUT", "/v1/keys/a", b"old") == (204, None)
         space.at = 1
@@ -426,7 +427,7 @@ def test_a_full_disk_refuses_writes_alone_and_is_measured() -> None:
 
 def test_without_writes_too_a_store_finds_that_there_is_space_again() -> None:
     space = Space(at=1 << 30)
-    with everwrite.open("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
+    with open_database("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
         space.at = 1
         with pytest.raises(everwrite.ReadOnlyError):
             store[b"a"] = b"v" * (1 << 20)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.replication.protocol.catchup.backlog import Backlog
 from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.replication.protocol.peer import Peer
@@ -143,7 +143,7 @@ def test_names_follow_the_conventions() -> None:
 
 
 def test_the_parts_of_a_node_give_every_figure_that_is_asked_of_them(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "store", durability="os") as store:
+    with open_database(tmp_path / "store", durability="os") as store:
         assert metrics.STORE.keys() <= store.statistics().keys()
         assert {f"conflicts_{kind}" for kind in ("lww", "type", "add_remove")} <= store.statistics().keys()
         frontend = Frontend(store, lambda _client, _command: None)

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.placement.file import RingFile, encode_rings
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings.config import SETTINGS
@@ -229,7 +230,7 @@ def test_a_lab_that_cannot_be_is_refused_before_anything_is_made(ew: Command) ->
 
 @pytest.mark.slow
 def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -> None:
-    with everwrite.open(ew.folder / "store") as store, everwrite.open(ew.folder / "old") as old:
+    with open_database(ew.folder / "store") as store, open_database(ew.folder / "old") as old:
         store[b"k"] = b"1"
         old[b"\xff"] = b"\0"
         old.set(b"s").add(b"b", b"a")
@@ -237,7 +238,7 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
         names = old.store_id, store.store_id
     both = "--expelled=old", "--into=store"
     assert "which wasn't expelled" in ew.refusal(2, "conflicts", "list", *both)
-    with everwrite.open(ew.folder / "store") as store:
+    with open_database(ew.folder / "store") as store:
         expel(store, "apac", {names[0]: "apac-0"})
     shown = [json.loads(line) for line in ew.output("conflicts", "list", *both, "--output=json").splitlines()]
     assert [(each["key"], each["then"]["value"]) for each in shown] == [("s", ["a", "b"]), ("seen", 1), ("\\xff", "\0")]
@@ -249,7 +250,7 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
     assert "cannot be combined with an argument" in ew.refusal(2, "conflicts", "restore", "ID", *both)
     assert "give an ID" in ew.refusal(2, "conflicts", "restore")
     assert "s: nothing -> set of 2\n" in ew.output("conflicts", "restore", *both)
-    with everwrite.open(ew.folder / "store") as store:
+    with open_database(ew.folder / "store") as store:
         assert (set(store.set(b"s")), store[b"\xff"]) == ({b"a", b"b"}, b"\0")
         # As the node of a region with more nodes than replicas leaves it.
         entry = [1, 1, True, b"\xff\xf7", b"\xff\xf7", b"\0\0", b"\0\0"]
@@ -261,9 +262,9 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
 def test_the_lane_waits_for_what_others_may_still_send_of_a_node_that_has_left(ew: Command) -> None:
     """The lost store got the first write of a key, others the second one, and the store that it goes to neither."""
     with (
-        everwrite.open(ew.folder / "gone") as gone,
-        everwrite.open(ew.folder / "old") as old,
-        everwrite.open(ew.folder / "store") as store,
+        open_database(ew.folder / "gone") as gone,
+        open_database(ew.folder / "old") as old,
+        open_database(ew.folder / "store") as store,
     ):
         announce_origin(gone, Identity("test", "eu", "eu-3"))
         everwrite.sync(gone, store)
@@ -276,11 +277,11 @@ def test_the_lane_waits_for_what_others_may_still_send_of_a_node_that_has_left(e
     refusal = ew.refusal(2, "conflicts", "restore", "--expelled=old", "--into=store")
     assert "that of eu/eu-3, which has left its region or was replaced" in refusal
     assert "add --incomplete if no node has them" in refusal
-    with everwrite.open(ew.folder / "gone") as gone, everwrite.open(ew.folder / "store") as store:
+    with open_database(ew.folder / "gone") as gone, open_database(ew.folder / "store") as store:
         assert b"k" not in store
         everwrite.sync(gone, store)
     assert ew.output("conflicts", "restore", "--expelled=old", "--into=store").startswith("0 keys written")
-    with everwrite.open(ew.folder / "store") as store:
+    with open_database(ew.folder / "store") as store:
         assert store[b"k"] == b"2"
 
 

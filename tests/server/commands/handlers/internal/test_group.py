@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.crdt.digest import partition_of
 from tests.support.doubles.leased import ALL, BITS, Leased
 from tests.support.serving import Serving, request, served, ticking
@@ -34,7 +34,7 @@ def test_another_store_gets_all_of_a_group_or_nothing(host: Serving, tmp_path: P
     with host.connect() as peer:
         assert peer.ask("EW.GROUP", commands, *"abcx") == b"*4\r\n+OK\r\n+OK\r\n:1\r\n:3\r\n"
     stream = host.store.open_stream({})
-    with everwrite.open(tmp_path / "other") as other:
+    with open_database(tmp_path / "other") as other:
         other.apply(stream.next_batch(1))
         assert dict(other) == {b"b": b"3", b"c": b"3"}
     stream.close()

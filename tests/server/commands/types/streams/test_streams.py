@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.bindings import stream_access
 from everwrite.fs.files import PosixFiles
 from everwrite.storage.lsm import Lsm
@@ -358,7 +358,7 @@ def test_a_wrong_index_of_pending_entries_is_found(tmp_path: Path, harm: str) ->
     tables.freeze(tables.checkpoint)
     tables.flush_frozen()
     tables.close()
-    with everwrite.open(tmp_path) as store:
+    with open_database(tmp_path) as store:
         assert "index of its pending entries" in str(store.verify())
 
 

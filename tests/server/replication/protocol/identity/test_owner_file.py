@@ -5,7 +5,7 @@ import shutil
 import msgspec
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import ConfigError
 from everwrite.server.common.placement.file import RingFile, encode_rings
 from everwrite.server.common.placement.residency import Phase, ResidencyPlan, Rule
@@ -27,7 +27,7 @@ def start(data, *, meets_peer=False, **names):
     names = {"cluster": "shop", "region": "eu", "node": "eu-0"} | names
     owner = OwnerFile(NodeConfig(data=data, certs=node_certs(data.parent, names["node"]), **names))
     owner.check()
-    with everwrite.open(data, "os", background=False, ask_peers=no_answers, segment_bytes=1 << 16) as store:
+    with open_database(data, "os", background=False, ask_peers=no_answers, segment_bytes=1 << 16) as store:
         owner.claim(store)
         announce_origin(store, Identity(**names))
         if meets_peer:
@@ -77,7 +77,7 @@ def test_a_directory_without_the_file_learns_its_owner(member):
 def test_other_directories_change_their_owner(tmp_path, names, past):
     data = tmp_path / "data"
     if past == "embedded":
-        everwrite.open(data, "os").close()
+        open_database(data, "os").close()
     else:
         start(data, meets_peer=past in ("removed", "copy"))
         save_rings(data, eu={"alone": ["eu-0"], "removed": ["eu-1", "eu-2"]}.get(past, ["eu-0", "eu-1"]))
@@ -96,7 +96,7 @@ def test_clones_of_a_lone_nodes_disk_become_different_stores(tmp_path):
 
 def test_a_copy_takes_no_restricted_keys_to_another_region(member, tmp_path):
     rules = (Rule(0, b"eu:", ("eu",)),)
-    with everwrite.open(member, "os") as store:
+    with open_database(member, "os") as store:
         progress = Progress("eu/eu-0", plan=ResidencyPlan(1, Phase.DONE, (), rules, rules))
         store.system_set(b"residency/%012x" % store.store_id, msgspec.msgpack.encode(progress))
     copy = shutil.copytree(member, tmp_path / "copy")

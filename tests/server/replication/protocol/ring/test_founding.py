@@ -2,7 +2,7 @@
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.server.common.placement.replica_groups import grouped_ring
 from everwrite.server.common.placement.ring import RingNode, bitmap_of, initial_ring
 from everwrite.server.common.placement.spares import whole_ring
@@ -154,7 +154,7 @@ def test_the_data_shows_the_layout_of_a_lost_ring_file(ring):
 def test_only_a_new_directory_waits(past, spread, layout, tmp_path):
     peers = tuple(Peer("local", f"h:{n}", f"n{n}") for n in range(1, 6))
     config = NodeConfig(data=tmp_path, peers=peers, spread=spread)
-    with everwrite.open(tmp_path, durability="os") as store:
+    with open_database(tmp_path, durability="os") as store:
         if past == "waited":
             ring_setup(config, store)
         if past == "has keys":

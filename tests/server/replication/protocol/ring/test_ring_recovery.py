@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.errors import ConfigError, PeerError
 from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring
@@ -47,7 +47,7 @@ def saved_ring(data: Path) -> Ring:
 def start(data: Path, weights: dict[str, float], region: str = "local") -> RingSetup:
     """Do to the directory what the start of local-0 does."""
     peers = tuple(Peer(region, "host:1", name, weight) for name, weight in weights.items() if name != "local-0")
-    with everwrite.open(data, "os") as store:
+    with open_database(data, "os") as store:
         setup = ring_setup(NodeConfig(region=region, node="local-0", data=data, peers=peers, partitions=16), store)
         announce_origin(store, Identity("test", region, "local-0"))
     return setup
@@ -86,7 +86,7 @@ def store_rings(data: Path, members: list[str], epoch: int = 1) -> None:
 
 @pytest.mark.parametrize("members", [["local-0"], ["other"], list(FIRST)])
 def test_a_backup_of_an_unchanged_region_starts_alone(tmp_path: Path, members: list[str]) -> None:
-    everwrite.open(tmp_path, "os").close()
+    open_database(tmp_path, "os").close()
     store_rings(tmp_path, members)
     setup = start(tmp_path, {})
     assert list(setup.initial.nodes if setup.initial else ()) == ["local-0"]
@@ -94,7 +94,7 @@ def test_a_backup_of_an_unchanged_region_starts_alone(tmp_path: Path, members: l
 
 
 def test_a_rebuilt_store_keeps_the_ring_and_the_votes_despite_other_settings(tmp_path: Path) -> None:
-    everwrite.open(tmp_path, "os").close()
+    open_database(tmp_path, "os").close()
     store_rings(tmp_path, list(FIRST))
     RingFile(tmp_path, "ring-votes").save(b"vote")
     (tmp_path / "rebuilding").touch()
@@ -104,7 +104,7 @@ def test_a_rebuilt_store_keeps_the_ring_and_the_votes_despite_other_settings(tmp
 
 
 def test_a_backup_restored_with_its_settings_keeps_all_rings(tmp_path: Path) -> None:
-    everwrite.open(tmp_path, "os").close()
+    open_database(tmp_path, "os").close()
     store_rings(tmp_path, list(FIRST))
     before = (tmp_path / "ring").read_bytes()
     start(tmp_path, FIRST)
@@ -113,7 +113,7 @@ def test_a_backup_restored_with_its_settings_keeps_all_rings(tmp_path: Path) -> 
 
 @pytest.mark.parametrize(("members", "epoch"), [(list(WEIGHTS), 1), (list(FIRST), 5)])
 def test_a_sharded_or_changed_ring_is_replaced_only_by_force(tmp_path: Path, members: list[str], epoch: int) -> None:
-    everwrite.open(tmp_path, "os").close()
+    open_database(tmp_path, "os").close()
     store_rings(tmp_path, members, epoch)
     with pytest.raises(ConfigError, match=r"far/far-0, local/local-1.*ring recover"):
         start(tmp_path, {})

@@ -19,7 +19,7 @@ import pytest
 import trio
 import trustme
 
-from everwrite import Database
+from everwrite.api.database import Database
 from everwrite.bindings.access import keep_system_resident
 from everwrite.errors import StorageError
 from everwrite.replica.repair.digest_rebuild import rebuild

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.server.common.placement.ring import RingNode, initial_ring
@@ -32,7 +32,7 @@ def pair(settings: ReplicationSettings) -> tuple[FillingNetwork, StoreNode, Stor
 
 def add_states(node: StoreNode, keys: int, size: int) -> None:
     """Let a node hold keys that are in nobody's log, as those of a node that is gone."""
-    with everwrite.open("/data", "os", files=MemoryFiles(), background=False, now_ms=node.clock_ms()) as gone:
+    with open_database("/data", "os", files=MemoryFiles(), background=False, now_ms=node.clock_ms()) as gone:
         random_bytes = random.Random(keys).randbytes
         for number in range(keys):
             gone[b"key-%d" % number] = random_bytes(size)
