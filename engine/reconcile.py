@@ -30,6 +30,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from everwrite.api.expiry import repair_all
+from everwrite.api.operations import Operations
 from everwrite.api.reconcile_messages import (
     Ask,
     Digests,
@@ -54,6 +55,7 @@ from everwrite.crdt.need import Joining
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
+from everwrite.crdt.stability import INCARNATION_BITS
 from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
 from everwrite.replica.repair import exchange
 from everwrite.replica.repair.leaf_scan import ITEM, finished, scan_portions, sum_portions
@@ -263,7 +265,7 @@ class Initiator:
 
     def __init__(
         self,
-        store: Store,
+        store: Store | Operations,
         partitions: bytes | None = None,
         bits: int = 0,
         *,
@@ -275,7 +277,7 @@ class Initiator:
         entries_since: Mapping[int, int] | None = None,
         received: dict[int, int] | None = None,
     ) -> None:
-        self._store = store
+        self._store = store = _internal(store)
         self._on_horizon, self._withheld = on_horizon, withheld
         self._stable = as_horizon(stable)
         self._thorough = thorough
@@ -506,8 +508,11 @@ class Responder:
     Not thread-safe; the store may be used by others meanwhile.
     """
 
-    def __init__(self, store: Store, withheld: KeyFilter = NO_KEYS, received: dict[int, int] | None = None) -> None:
-        self._store, self._withheld = store, withheld
+    def __init__(
+        self, store: Store | Operations, withheld: KeyFilter = NO_KEYS, received: dict[int, int] | None = None
+    ) -> None:
+        self._store = store = _internal(store)
+        self._withheld = withheld
         self._contents = Contents(store, WHOLE_KEY, withheld)
         self._outbox, self._entries_outbox = _Outbox(store, received), _Outbox(store, None, _collect_entries)
         self._scope = object()  # of the parts that it receives
@@ -699,7 +704,11 @@ def _chunks(numbers: Numbers, size: int) -> Iterator[Numbers]:
         yield numbers[at : at + size]
 
 
-def sync(a: Database, b: Database) -> Reconciled:
+def _internal(store: Store | Operations) -> Store:
+    return store._writer() if isinstance(store, Operations) else store
+
+
+def sync(a: Operations, b: Operations) -> Reconciled:
     """Bring two open stores to hold the same: by changes where the logs reach, the rest by reconciliation.
 
     What others write meanwhile may be in or not. When a log was cut past what the other store holds,
@@ -709,8 +718,9 @@ def sync(a: Database, b: Database) -> Reconciled:
     for anything but open stores: snapshots are read-only.
     """
     for store in (a, b):
-        if not isinstance(store, Store):
+        if not isinstance(store, Operations):
             raise TypeError(f"{store!r} isn't an open store: give what everwrite.open returned")
+    a, b = a._writer(), b._writer()
     pairs = ((a, b), (b, a))
     # Once a store has taken a resync, its log serves nobody who lacks what was there before: streams come first.
     for sender, receiver in sorted(pairs, key=lambda pair: not covers(pair[1].applied, pair[0].key_horizons().highest)):
@@ -736,6 +746,7 @@ def _repair_expiry(a: Database, b: Database) -> None:
 
 def _stream(sender: Database, receiver: Database) -> None:
     """Apply what the receiver lacks of the sender's log, as far as the log goes."""
+    sender.note_log_reader()
     sender.commit()
     if not covers(receiver.applied, sender.key_horizons().highest):
         for states in sender.resync_batches(receiver.applied):
@@ -743,6 +754,10 @@ def _stream(sender: Database, receiver: Database) -> None:
     try:
         stream = sender.open_stream(receiver.applied)
     except LogCutError:
+        if all(origin >> INCARNATION_BITS != sender.store_id for origin in receiver.applied):
+            # A new peer needs every state anyway. Unlike reconciliation, a resync lets the log serve it from then on.
+            for states in sender.changes(receiver.applied):
+                receiver.apply(states)
         return
     try:
         while (batch := stream.next_batch(5000, STATES_BYTES)) is not None:

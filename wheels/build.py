@@ -83,7 +83,8 @@ def main() -> None:
     output = parser.parse_args().output.resolve()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        requires = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["build-system"]["requires"]
+        project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+        requires = project["build-system"]["requires"]
         tools = make_environment(folder / "tools", *TOOLS, *requires)
         # Not from the repository's root, where a folder `build/` hides the tool of that name.
         run(tools / "python", "-m", "build", "--no-isolation", "--outdir", folder / "raw", ROOT, cwd=folder)
@@ -91,7 +92,10 @@ def main() -> None:
         check_contents(raw)
         run(tools / "auditwheel", "repair", "--wheel-dir", folder / "repaired", raw, cwd=folder, path=tools)
         wheel = only(folder / "repaired", "*.whl")
-        clean = make_environment(folder / "clean", "--only-binary=:all:", wheel)
+        embedding = [each for each in project["project"]["dependencies"] if each.startswith(("msgpack", "zstandard"))]
+        clean = make_environment(folder / "clean", "--only-binary=:all:", "--no-deps", wheel, *embedding)
+        run(clean / "python", ROOT / "wheels" / "smoke.py", "embed", cwd=folder)
+        run(clean / "python", "-m", "pip", "install", "--quiet", "--only-binary=:all:", wheel, cwd=folder)
         run(clean / "python", ROOT / "wheels" / "smoke.py", cwd=folder)
         output.mkdir(parents=True, exist_ok=True)
         for built in (wheel, only(folder / "raw", "*.tar.gz")):

@@ -1,6 +1,6 @@
 """What an installed Everwrite must do: embed, serve, lab, deploy. Needs nothing but the installed package.
 
-    python wheels/smoke.py
+    python wheels/smoke.py [embed]
 
 Run it with the interpreter that the wheel is installed for. It exits with status 0 when
 every part works, and with a traceback and status 1 otherwise. Everything stays in a
@@ -18,6 +18,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import sysconfig
 import tempfile
 import time
@@ -153,6 +154,8 @@ def embed(folder: Path) -> None:
                 target.apply(batch)
         assert two[b"key"] == b"value"
         assert one.counter(b"visits").value == two.counter(b"visits").value == 7
+        with everwrite.open(folder / "one", read_only=True) as reader:
+            assert reader.counter(b"visits").value == 7
 
 
 def serve(folder: Path) -> None:
@@ -206,7 +209,7 @@ def deploy(folder: Path) -> None:
 def main() -> None:
     """Run the parts, each in a folder of its own."""
     os.environ["NO_COLOR"] = "1"
-    for part in (embed, serve, lab, deploy):
+    for part in (embed,) if sys.argv[1:] == ["embed"] else (embed, serve, lab, deploy):
         with tempfile.TemporaryDirectory() as folder:
             part(Path(folder))
         print(f"{part.__name__}: ok", flush=True)

@@ -6,6 +6,7 @@ from typing import ClassVar, NamedTuple
 
 from everwrite.api.register_views import View
 from everwrite.bindings import bloom_access
+from everwrite.bindings.access import as_bytes
 
 __all__ = ["BloomFilter", "BloomInfo"]
 
@@ -53,11 +54,11 @@ class BloomFilter(View):
         A missing filter is created for 100 items at 1%, and scales. One that does not scale takes the items that fit,
         and then raises TooLargeError.
         """
-        return bloom_access.bloom_add(self._store, self.key, items)
+        return bloom_access.bloom_add(self._store, self.key, [as_bytes(item) for item in items])
 
     def contains(self, *items: bytes) -> list[bool]:
         """For each item, False if it was certainly not added."""
-        return bloom_access.bloom_contains(self._store, self.key, items)
+        return bloom_access.bloom_contains(self._store, self.key, [as_bytes(item) for item in items])
 
     def __contains__(self, item: bytes) -> bool:
         return self.contains(item)[0]

@@ -11,6 +11,7 @@ from typing import ClassVar, Literal, SupportsIndex, overload
 
 from everwrite.api.register_views import View
 from everwrite.bindings import access, ordered_access, rank_access
+from everwrite.bindings.access import as_bytes
 from everwrite.errors import OverflowError, shown_key
 from everwrite.replica.store import Store
 
@@ -20,12 +21,6 @@ _PAGE = 1000
 _INFINITY = float("inf")
 
 Condition = Literal["absent", "present", "greater", "less"]
-
-
-def _bytes(value: object) -> bytes:
-    if isinstance(value, bytes):
-        return value
-    raise TypeError(f"expected bytes, not {type(value).__name__}")
 
 
 class SortedSet(View):
@@ -67,22 +62,22 @@ class SortedSet(View):
         score becomes "greater" or "less". Raises ValueError when the score is NaN, WrongTypeError when the key holds
         another type, TooLargeError when the member has over 65,536 bytes.
         """
-        return ordered_access.sorted_set_add(self._store, self.key, {_bytes(member): float(score)}, condition)[1] > 0
+        return ordered_access.sorted_set_add(self._store, self.key, {as_bytes(member): float(score)}, condition)[1] > 0
 
     def update(self, scores: Mapping[bytes, float]) -> None:
         """Set several scores together, as one update. Raises as `add`."""
-        ordered_access.sorted_set_add(self._store, self.key, {_bytes(m): float(s) for m, s in scores.items()})
+        ordered_access.sorted_set_add(self._store, self.key, {as_bytes(m): float(s) for m, s in scores.items()})
 
     def increment(self, member: bytes, amount: float = 1.0) -> float:
         """Add to a member's score (absent: 0); returns the new score.
 
         Raises ValueError when the amount is infinite or NaN, OverflowError when the sum would be; and as `add`.
         """
-        return ordered_access.sorted_set_increment(self._store, self.key, _bytes(member), float(amount))
+        return ordered_access.sorted_set_increment(self._store, self.key, as_bytes(member), float(amount))
 
     def discard(self, *members: bytes) -> int:
         """Remove members if they are there, together as one update; returns how many were."""
-        return access.remove_elements(self._store, self.key, "sorted set", [_bytes(member) for member in members])
+        return access.remove_elements(self._store, self.key, "sorted set", [as_bytes(member) for member in members])
 
     def remove(self, member: bytes) -> None:
         """Remove a member; raises KeyError when it isn't there."""
@@ -91,7 +86,7 @@ class SortedSet(View):
 
     def score(self, member: bytes) -> float | None:
         """The score of a member; None when it isn't there."""
-        return ordered_access.sorted_set_score(self._store, self.key, _bytes(member))
+        return ordered_access.sorted_set_score(self._store, self.key, as_bytes(member))
 
     def __getitem__(self, member: bytes) -> float:
         score = self.score(member)
@@ -106,7 +101,7 @@ class SortedSet(View):
         self.remove(member)
 
     def __contains__(self, member: object) -> bool:
-        return self.score(_bytes(member)) is not None
+        return self.score(as_bytes(member)) is not None
 
     def __len__(self) -> int:
         return access.cardinality(self._store, self.key, "sorted set")
@@ -166,11 +161,11 @@ class SortedSet(View):
 
     def rank(self, member: bytes) -> int | None:
         """How many members come before this one; None when it isn't there. O(log n)."""
-        return rank_access.sorted_set_rank(self._store, self.key, _bytes(member))
+        return rank_access.sorted_set_rank(self._store, self.key, as_bytes(member))
 
     def reverse_rank(self, member: bytes) -> int | None:
         """How many members come behind this one; None when it isn't there. O(log n)."""
-        return rank_access.sorted_set_rank(self._store, self.key, _bytes(member), True)
+        return rank_access.sorted_set_rank(self._store, self.key, as_bytes(member), True)
 
     def at(self, rank: int) -> tuple[bytes, float]:
         """The member with this rank and its score; negative ranks count from the end, the last is -1. O(log n).
@@ -437,11 +432,11 @@ class SequenceView(View, Sequence[bytes]):
 
         Raises ValueError when the bytes are no position.
         """
-        return ordered_access.sequence_index(self._store, self.key, _bytes(position))
+        return ordered_access.sequence_index(self._store, self.key, as_bytes(position))
 
     def get(self, position: bytes) -> bytes | None:
         """The value of the item at a position; None when it was removed. Raises ValueError as `index_of`."""
-        return ordered_access.sequence_get(self._store, self.key, _bytes(position))
+        return ordered_access.sequence_get(self._store, self.key, as_bytes(position))
 
     # ---- writing ----
 
@@ -470,7 +465,7 @@ class SequenceView(View, Sequence[bytes]):
         if index < 0:
             index = max(0, len(self) + index)
         return ordered_access.sequence_insert(
-            self._store, self.key, [_bytes(value) for value in values], min(index, 1 << 62)
+            self._store, self.key, [as_bytes(value) for value in values], min(index, 1 << 62)
         )
 
     def insert_before(self, position: bytes, *values: bytes) -> list[bytes]:
@@ -479,22 +474,22 @@ class SequenceView(View, Sequence[bytes]):
         Raises ValueError when the bytes are no position; and as `append`.
         """
         return ordered_access.sequence_insert(
-            self._store, self.key, [_bytes(value) for value in values], 0, _bytes(position), False
+            self._store, self.key, [as_bytes(value) for value in values], 0, as_bytes(position), False
         )
 
     def insert_after(self, position: bytes, *values: bytes) -> list[bytes]:
         """Put values behind a position. As `insert_before`."""
         return ordered_access.sequence_insert(
-            self._store, self.key, [_bytes(value) for value in values], 0, _bytes(position), True
+            self._store, self.key, [as_bytes(value) for value in values], 0, as_bytes(position), True
         )
 
     def set(self, position: bytes, value: bytes) -> bool:
         """Replace the value of the item at a position; returns whether it is there. Raises as `insert_before`."""
-        return ordered_access.sequence_set(self._store, self.key, _bytes(position), _bytes(value))
+        return ordered_access.sequence_set(self._store, self.key, as_bytes(position), as_bytes(value))
 
     def discard(self, *positions: bytes) -> int:
         """Remove the items at positions if they are there, together as one update; returns how many were."""
-        return access.remove_elements(self._store, self.key, "sequence", [_bytes(position) for position in positions])
+        return access.remove_elements(self._store, self.key, "sequence", [as_bytes(position) for position in positions])
 
     def pop(self, index: int = -1) -> bytes:
         """Remove the item with this index and return its value. Raises IndexError when there is none."""
@@ -510,7 +505,7 @@ class SequenceView(View, Sequence[bytes]):
     def __setitem__(self, index: int | slice[int | None, int | None, int | None], value: bytes) -> None:
         if isinstance(index, slice):
             raise TypeError("a slice can't be replaced as a whole: delete it, and insert_all at its start")
-        if not ordered_access.sequence_set_at(self._store, self.key, *_from_end(index), _bytes(value)):
+        if not ordered_access.sequence_set_at(self._store, self.key, *_from_end(index), as_bytes(value)):
             raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
 
     def __delitem__(self, index: int | slice[int | None, int | None, int | None]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import ClassVar, Literal
 
 from everwrite.bindings import access, register_access
+from everwrite.bindings.access import as_bytes
 from everwrite.replica.store import Store
 
 __all__ = ["Flag", "HyperLogLog", "MaxRegister", "MinRegister", "MultiRegister"]
@@ -52,7 +53,7 @@ class MultiRegister(View):
 
         Raises WrongTypeError when the key holds another type, TooLargeError over 64 MiB.
         """
-        register_access.multi_set(self._store, self.key, value)
+        register_access.multi_set(self._store, self.key, as_bytes(value))
 
     @property
     def values(self) -> tuple[bytes, ...]:
@@ -160,7 +161,7 @@ class HyperLogLog(View):
 
         Raises WrongTypeError when the key holds another type.
         """
-        return register_access.sketch_add(self._store, self.key, items)
+        return register_access.sketch_add(self._store, self.key, [as_bytes(item) for item in items])
 
     def merge(self, *others: HyperLogLog) -> bool:
         """Add what others of the same database hold; returns and raises as `add`."""

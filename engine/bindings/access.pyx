@@ -4,6 +4,7 @@ Each function takes the store's lock, runs one native operation, commits, and tu
 into an exception. `database` wraps them in mappings and handles.
 """
 
+from cpython.buffer cimport PyObject_CheckBuffer
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free
 
@@ -20,7 +21,7 @@ from everwrite.keys.scans cimport (
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.types.strings.strings cimport op_get, op_increment
-from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
+from everwrite.util.arguments cimport bytes_slice, bytes_slices, check_bytes, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
@@ -36,6 +37,17 @@ cdef object released(Store store, int status, Slice value):
         store.unlock()
     store._check(status)
     return found
+
+
+cdef object copied_bytes(object value):
+    if not PyObject_CheckBuffer(value):
+        check_bytes(value)
+    return bytes(memoryview(value))
+
+
+def as_bytes(value):
+    """A key, value or element as bytes. Raises TypeError unless it is bytes-like."""
+    return to_bytes(value)
 
 
 def get(Store store not None, bytes key not None):

@@ -19,8 +19,8 @@ from everwrite.storage.versions cimport PinnedVersions, Version, pin_current
 from everwrite.util.status cimport Status, check
 
 
-cdef class _NoCommits(Committer):
-    """A snapshot appends nothing, and must not commit the log that it shares with its store."""
+cdef class NoCommits(Committer):
+    """A snapshot or a secondary store appends nothing, and must not commit the log of its writer."""
 
     cdef int commit(self) noexcept nogil:
         return Status.OK
@@ -41,7 +41,7 @@ cdef class FrozenStore(StoreMapping):
 
     def __cinit__(self, *args, **kwargs):
         self.errors.snapshot = True
-        self.committer = self.purger.committer = _NoCommits(self.keyspace, self.maintenance)
+        self.committer = self.purger.committer = NoCommits(self.keyspace, self.maintenance)
 
     def __init__(self, *args, **kwargs):
         raise TypeError("a snapshot is made by Database.snapshot")

@@ -4,12 +4,13 @@ from cpython.bytes cimport PyBytes_Check, PyBytes_GET_SIZE
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport free, malloc
 
+from everwrite.bindings.access cimport to_bytes
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.fast_path cimport delete_quick, get_quick, set_quick
 from everwrite.keys.generic cimport op_delete
 from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
-from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, put_slice, put_u8, reader_of,
     slice_of,
@@ -150,13 +151,11 @@ cdef int _lookup_late(Store store, list keys, list late, list into, Py_ssize_t o
 
 
 cdef object get_many(Store store, keys):
-    cdef list names = list(keys)
+    cdef list names = [to_bytes(key) for key in keys]
     cdef list found = []
     cdef Py_ssize_t start = 0
     cdef Py_ssize_t stop
     store.errors.check_usable()
-    for name in names:
-        check_bytes(name)
     while start < len(names):
         stop = min(start + GROUP_OPERATIONS, len(names))
         lookup_group(store, names, start, stop, found)
@@ -229,8 +228,7 @@ cdef object put_many(Store store, pairs):
         pairs = pairs.items()
     try:
         for key, value in pairs:
-            check_bytes(key)
-            check_bytes(value)
+            key, value = to_bytes(key), to_bytes(value)
             names.append(key)
             texts.append(value)
             size += PyBytes_GET_SIZE(key) + PyBytes_GET_SIZE(value)
@@ -245,13 +243,11 @@ cdef object put_many(Store store, pairs):
 
 
 cdef object delete_many(Store store, keys):
-    cdef list names = list(keys)
+    cdef list names = [to_bytes(key) for key in keys]
     cdef Py_ssize_t erased = 0
     cdef Py_ssize_t start = 0
     cdef Py_ssize_t stop
     store.errors.check_usable()
-    for name in names:
-        check_bytes(name)
     while start < len(names):
         stop = min(start + GROUP_OPERATIONS, len(names))
         erased += run_group(store, names, None, start, stop)

@@ -1,18 +1,18 @@
 """The native mapping: see mapping.pxd."""
 
-from cpython.bytes cimport PyBytes_Check
 from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t
 
 import operator
 
+from everwrite.bindings.access cimport to_bytes
 from everwrite.bindings.groups cimport delete_many, get_many, put_many
 from everwrite.bindings.scan_iterator cimport count_strings, open_scan
 from everwrite.keys.fast_path cimport delete_quick, get_quick, set_quick
 from everwrite.keys.generic cimport op_deadline, op_delete, op_expire_at, op_persist
 from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
-from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes
 from everwrite.util.status cimport Status
 
@@ -44,8 +44,7 @@ cdef class StoreMapping(Store):
         cdef Slice value
         cdef PyObject* raw = NULL
         cdef int status
-        if not PyBytes_Check(key):
-            check_bytes(key)
+        key = to_bytes(key)
         name = bytes_slice(key)
         if self.trylock():
             status = get_quick(self.keyspace, name, 0, &value)
@@ -87,13 +86,15 @@ cdef class StoreMapping(Store):
         finally:
             buffer_free(&copy)
 
-    cdef int write(self, Slice key, Slice value, int64_t deadline_ms) except -1:
+    cdef int write(self, object key, object value, int64_t deadline_ms) except -1:
+        key, value = to_bytes(key), to_bytes(value)
+        cdef Slice name = bytes_slice(key), text = bytes_slice(value)
         cdef Slice old
         cdef bint found
         cdef int status
         cdef int committed
         if deadline_ms == 0 and self.trylock():
-            status = set_quick(self.keyspace, key, 0, value)
+            status = set_quick(self.keyspace, name, 0, text)
             if status != Status.WOULD_BLOCK and status != Status.ERR_READ_ONLY:
                 self.committer.checked_release(status)
                 return 0
@@ -101,24 +102,26 @@ cdef class StoreMapping(Store):
         while True:
             with nogil:
                 self.lock()
-                status = op_set(self.keyspace, key, value, 0, deadline_ms, &old, &found)
+                status = op_set(self.keyspace, name, text, 0, deadline_ms, &old, &found)
                 committed = self.committer.commit_held()
             if status != Status.ERR_READ_ONLY or committed < 0 or not self.maintenance.await_room(False):
                 break
         self.committer.settle(status, committed)
         return 0
 
-    cdef bint erase(self, Slice key) except -1:
+    cdef bint erase(self, object key) except -1:
+        key = to_bytes(key)
+        cdef Slice name = bytes_slice(key)
         cdef int status
         cdef int committed
         if self.trylock():
-            status = delete_quick(self.keyspace, key, 0)
+            status = delete_quick(self.keyspace, name, 0)
             if status != Status.WOULD_BLOCK:
                 return self.committer.checked_release(status) == 1
             self.unlock()
         with nogil:
             self.lock()
-            status = op_delete(self.keyspace, key)
+            status = op_delete(self.keyspace, name)
             committed = self.committer.commit_held()
         return self.committer.settle(status, committed) == 1
 
@@ -141,7 +144,7 @@ cdef class StoreMapping(Store):
         cdef Slice name
         cdef Slice value
         cdef int status = Status.WOULD_BLOCK
-        check_bytes(key)
+        key = to_bytes(key)
         name = bytes_slice(key)
         if self.trylock():
             status = get_quick(self.keyspace, name, 0, &value)
@@ -157,14 +160,11 @@ cdef class StoreMapping(Store):
 
     def __setitem__(self, key, value):
         """Write a register that never expires; whatever the key held is replaced."""
-        check_bytes(key)
-        check_bytes(value)
-        self.write(bytes_slice(key), bytes_slice(value), 0)
+        self.write(key, value, 0)
 
     def __delitem__(self, key):
         """Delete a key of any type. Raises KeyError when it doesn't exist."""
-        check_bytes(key)
-        if not self.erase(bytes_slice(key)):
+        if not self.erase(key):
             raise KeyError(key)
 
     def put(self, key, value, *, ttl=None):
@@ -172,22 +172,18 @@ cdef class StoreMapping(Store):
 
         `ttl` may also be a timedelta, or text such as "5m". Raises ValueError when it is not positive, TooLargeError.
         """
-        cdef int64_t deadline_ms = 0 if ttl is None else self.deadline_after(ttl)
-        check_bytes(key)
-        check_bytes(value)
-        self.write(bytes_slice(key), bytes_slice(value), deadline_ms)
+        self.write(key, value, 0 if ttl is None else self.deadline_after(ttl))
 
     def delete(self, key, /):
         """Delete a key of any type; returns whether it existed."""
-        check_bytes(key)
-        return self.erase(bytes_slice(key))
+        return self.erase(key)
 
     def pop(self, key, default=_missing, /):
         """Take a register or counter out and return its value. Without the key: `default`, else KeyError.
 
         Raises WrongTypeError, and leaves everything as it is, when the key holds a set or map.
         """
-        check_bytes(key)
+        key = to_bytes(key)
         found = self._wait_for(bytes_slice(key), True)
         if found is not None:
             return found
@@ -205,8 +201,7 @@ cdef class StoreMapping(Store):
         cdef bint found
         cdef int status
         cdef int committed
-        check_bytes(key)
-        check_bytes(default)
+        key, default = to_bytes(key), to_bytes(default)
         name = bytes_slice(key)
         text = bytes_slice(default)
         buffer_init(&copy)
@@ -262,7 +257,7 @@ cdef class StoreMapping(Store):
         cdef Slice name
         cdef int status
         cdef int committed
-        check_bytes(key)
+        key = to_bytes(key)
         name = bytes_slice(key)
         with nogil:
             self.lock()
@@ -286,7 +281,7 @@ cdef class StoreMapping(Store):
         cdef Slice name
         cdef int64_t deadline_ms
         cdef int64_t left_ms
-        check_bytes(key)
+        key = to_bytes(key)
         name = bytes_slice(key)
         with nogil:
             self.lock()
@@ -309,9 +304,7 @@ cdef class StoreMapping(Store):
         Reads ahead in chunks, each of which shows the store as it is at one moment; writing meanwhile is allowed.
         Raises ValueError for a negative `limit` or when neither keys nor values are wanted.
         """
-        for bound in (prefix, start, stop):
-            if bound is not None:
-                check_bytes(bound)
+        prefix, start, stop = [None if bound is None else to_bytes(bound) for bound in (prefix, start, stop)]
         if not keys and not values:
             raise ValueError("keys and values are both False: there is nothing to yield")
         limit = None if limit is None else operator.index(limit)

@@ -2,9 +2,12 @@
 
 cimport cython
 
+from collections.abc import Buffer as BytesLike
+from numbers import Number
+
+from everwrite.bindings.access cimport to_bytes
 from everwrite.bindings.groups cimport run_batch
 from everwrite.bindings.mapping cimport StoreMapping
-from everwrite.util.arguments cimport check_bytes
 
 
 @cython.auto_pickle(True)
@@ -58,29 +61,23 @@ cdef class WriteBatch:
 
     def __setitem__(self, key, value):
         """Write a register."""
-        check_bytes(key)
-        check_bytes(value)
-        self.record(key, value)
+        self.record(to_bytes(key), to_bytes(value))
 
     def __delitem__(self, key):
         """Delete a key of any type; when it doesn't exist by then, the batch fails with KeyError."""
-        check_bytes(key)
-        self.record(self.store.__delitem__, (key,))
+        self.record(self.store.__delitem__, (to_bytes(key),))
 
     def put(self, key, value, *, ttl=None):
         """Write a register that expires `ttl` seconds after the batch's end (None: never)."""
         if ttl is None:
             self[key] = value
             return
-        check_bytes(key)
-        check_bytes(value)
         self.store.deadline_after(ttl)
-        self.record(_put, (self.store, key, value, ttl))
+        self.record(_put, (self.store, to_bytes(key), to_bytes(value), ttl))
 
     def delete(self, key, /):
         """Delete a key of any type, if it exists by then."""
-        check_bytes(key)
-        self.record(key, None)
+        self.record(to_bytes(key), None)
 
     def put_many(self, pairs, /):
         """Write registers: `pairs` is a mapping, or an iterable of (key, value)."""
@@ -94,20 +91,16 @@ cdef class WriteBatch:
 
     def expire(self, key, ttl, /):
         """Let a key of any type expire `ttl` seconds after the batch's end, if it exists by then."""
-        check_bytes(key)
         self.store.deadline_after(ttl)
-        self.record(self.store.expire, (key, ttl))
+        self.record(self.store.expire, (to_bytes(key), ttl))
 
     def persist(self, key, /):
         """Take a key's deadline away, if it has one by then."""
-        check_bytes(key)
-        self.record(self.store.persist, (key,))
+        self.record(self.store.persist, (to_bytes(key),))
 
     def system_set(self, name, value, /):
         """Write a system register; see `Database.system_set`."""
-        check_bytes(name)
-        check_bytes(value)
-        self.record(self.store.system_set, (name, value))
+        self.record(self.store.system_set, (to_bytes(name), to_bytes(value)))
 
     def _defer(self, function, *arguments):
         """Record a call that writes to the store."""
@@ -186,11 +179,16 @@ cdef class Recorder:
 
     def __setitem__(self, name, value):
         """Record `view[name] = value`."""
-        self.batch.record(_writer(self.view, "__setitem__"), (name, value))
+        self.batch.record(_writer(self.view, "__setitem__"), (_copied(name), _copied(value)))
 
     def __delitem__(self, name):
         """Record `del view[name]`; when that doesn't exist by then, the batch fails with KeyError."""
-        self.batch.record(_writer(self.view, "__delitem__"), (name,))
+        self.batch.record(_writer(self.view, "__delitem__"), (_copied(name),))
+
+
+cdef object _copied(object argument):
+    """The caller may reuse a buffer before the batch ends. NumPy's scalars have buffers too."""
+    return to_bytes(argument) if isinstance(argument, BytesLike) and not isinstance(argument, Number) else argument
 
 
 cdef object _writer(object view, str name):
@@ -208,7 +206,7 @@ cdef class _Recorded:
         self.method = method
 
     def __call__(self, *arguments, **named):
-        self.batch.record(_call, (self.method, arguments, named))
+        self.batch.record(_call, (self.method, tuple([_copied(each) for each in arguments]), named))
 
 
 def _call(method, arguments, named):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from typing import Final
 
 __all__ = [
@@ -68,6 +67,8 @@ def instance_id(number: int, region: str, generation: int = 0) -> int:
         raise ValueError(f"an instance has a generation from 0 to {GENERATIONS - 1}, not {generation}")
     if not 0 <= number < DATABASES:
         raise ValueError(f"a database has a number from 0 to {DATABASES - 1}, not {number}")
+    import hashlib  # slow to load, and an embedded store has no regions
+
     digest = hashlib.sha256(region.encode()).digest()
     tag = 0 if region == ALL_REGIONS else int.from_bytes(digest[:8], "big") % _REGION_TAGS + 1
     return generation << _GENERATION_SHIFT | tag * DATABASES + number

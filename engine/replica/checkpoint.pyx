@@ -1,20 +1,20 @@
 """Checkpoints; see checkpoint.pxd."""
 
 import msgpack
-import zstandard
 
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport reserved_range_of
-from everwrite.crdt.digest cimport leaves_bytes, leaves_load
+from everwrite.crdt.digest cimport LEAVES, leaves_bytes, leaves_load
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport decode_filter
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
-from everwrite.crdt.state cimport SPACE_USER, put_entry_key, head_decode, head_kind
+from everwrite.crdt.state cimport SPACE_USER, Sum, put_entry_key, head_decode, head_kind
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.util.coding cimport Slice, put_bytes, slice_of
+from everwrite.util.compression cimport Zstd
 
 
 cdef Horizon current_holders(Keyspace keys):
@@ -62,7 +62,7 @@ cdef object encode_checkpoint(Keyspace keys, position, resyncs=None):
             "conflicts": [keys.conflicts_lww, keys.conflicts_type, keys.conflicts_add_remove],
             "clock": keys.clock.last,
             "index": keys.log.index,
-            "digest": zstandard.ZstdCompressor(level=1).compress(leaves_bytes(keys.leaves)),
+            "digest": Zstd().frame(leaves_bytes(keys.leaves)),
             **partitions,
         }
     )
@@ -97,7 +97,7 @@ cdef int restore_checkpoint(Keyspace keys, dict checkpoint) except -1:
     keys.conflicts_lww, keys.conflicts_type, keys.conflicts_add_remove = checkpoint["conflicts"]
     keys.log.index = [(at, vector) for at, vector in checkpoint["index"] if at >= keys.log.wal.start]
     keys.clock.last = checkpoint["clock"]
-    leaves_load(keys.leaves, zstandard.ZstdDecompressor().decompress(checkpoint["digest"]))
+    leaves_load(keys.leaves, Zstd().content(checkpoint["digest"], LEAVES * sizeof(Sum)))
     return 0
 
 

@@ -7,7 +7,7 @@ the assumptions about disks.
 from __future__ import annotations
 
 import enum
-import socket
+import os
 import struct
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -219,7 +219,7 @@ def start_slot(now_ms: int, place: str) -> int:
 
     It differs between two starts in one place that are 0.5 to 127 seconds apart, and otherwise in 255 of 256 cases.
     """
-    machine = checksum(f"{socket.gethostname()} {place}".encode(errors="replace")) if ":" in place else 0
+    machine = checksum(f"{os.uname().nodename} {place}".encode(errors="replace")) if ":" in place else 0
     return (now_ms // _SLOT_MS + machine) % _SLOTS
 
 

@@ -78,6 +78,7 @@ cdef class Maintenance:
             partial(garbage_of, self.keys), partial(getattr, self.disk, "is_low"),
         )
         self.reclaimer = Reclaimer(weakref.proxy(self))
+        self._fit_log_to_data()
 
     cdef object start(self, store):
         self.last_sync_ms = self.keys.clock.now_ms()
@@ -372,10 +373,16 @@ cdef class Maintenance:
         """The position from which the log is retained, by size, by age, and by what members lack."""
         cdef uint64_t keep = self.keys.log.wal.end - keep_bytes if self.keys.log.wal.end > keep_bytes else 0
         cdef int64_t now = self.keys.clock.now_ms()
+        is_unread = self.disk.log_readers.is_unread
         if self.log_keep_bytes == UINT64_MAX:
-            recent = self.keys.log.wal.end - log_retention.LOG_KEEP_BYTES_MIN
+            recent_bytes = log_retention.LOG_KEEP_BYTES_MIN
+            if is_unread:
+                recent_bytes = min(recent_bytes, max(self._table_bytes(), log_retention.NODE_UNREAD_BYTES_MIN))
+            recent = self.keys.log.wal.end - recent_bytes
             if recent > max(keep, self.keys.log.wal.start):
                 keep = max(keep, min(recent, self.stable_position() or 0))
+        elif is_unread and self.keys.log.wal.end > log_retention.EMBEDDED_UNREAD_BYTES:
+            keep = max(keep, self.keys.log.wal.end - log_retention.EMBEDDED_UNREAD_BYTES)
         if not self.log_keep_ms:
             return keep
         # What lies before a position was written before the newest timestamp known there was given.
@@ -384,6 +391,23 @@ cdef class Maintenance:
             if vector and <int64_t>(max(vector.values()) >> 16) < now - self.log_keep_ms
         ]
         return max(keep, max(old, default=0))
+
+    def _table_bytes(self):
+        return sum([table.size for table in self.keys.lsm.manifest.tables])
+
+    def _fit_log_to_data(self):
+        """Size an embedded store's segments by its data. Returns whether to flush, so that an unread log can be cut."""
+        readers, least = self.disk.log_readers, log_retention.EMBEDDED_SEGMENT_BYTES_MIN
+        if not readers.segment_bytes_max:
+            return False
+        with nogil:
+            self.keys.lock()
+        try:
+            data_bytes = max(self._table_bytes(), self.keys.lsm.active.memory, least)
+            self.keys.log.wal._segment_bytes = min(max(data_bytes // 4, least), readers.segment_bytes_max)
+        finally:
+            self.keys.unlock()
+        return readers.is_unread and self.keys.log.wal.end - self.frozen_at > 2 * data_bytes
 
     def stable_position(self):
         """As `Store.stable_log_position`."""
@@ -442,7 +466,8 @@ cdef class Maintenance:
         self._note_position()
         self._free_deleted()
         if (
-            self.keys.log.wal.end - self.frozen_at > 2 * self.memtable_bytes
+            self._fit_log_to_data()
+            or self.keys.log.wal.end - self.frozen_at > 2 * self.memtable_bytes
             or (0 < self.replay_bytes < self.keys.log.wal.end - self.frozen_at and not self.flush_waits)
             or self._is_nearly_full()
             or self.keys.lsm.set_aside > SET_ASIDE_MAX

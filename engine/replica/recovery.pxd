@@ -16,3 +16,6 @@ cdef object recover(
 cdef int rebuild_memory(Keyspace keys) except -1
 # The system entry that marks a store whose log may have uncommitted writes.
 cdef bytes ledger_name(store_id)
+# Drop all that no table holds. `checkpoint` is that of the tables, or None. Needs the lock, and that no flush runs.
+cdef int reset_to_checkpoint(Keyspace keys, dict checkpoint) except -1
+cdef bint is_node_directory(files, path) except -1

@@ -45,8 +45,9 @@ from everwrite.wal.reader import segment_starts
 from everwrite.wal.recovery import open_log
 from everwrite.wal.watermark import Watermark
 
-# A directory with one of these belongs to a node.
-_NODE_FILES = ("features", "ring")
+
+cdef bint is_node_directory(files, path) except -1:
+    return files.exists(os.path.join(path, "features")) or files.exists(os.path.join(path, "ring"))
 
 
 cdef object recover(
@@ -70,7 +71,7 @@ cdef object recover(
         old = Identity(store_id, 0, False, 0, 0, 0, place, store_id)
         identity_file.write(old)
     placement = PlacementRule.decode(old.placement)
-    is_node = any([files.exists(os.path.join(path, each)) for each in _NODE_FILES])
+    is_node = is_node_directory(files, path)
     version = manifests.VERSION
     if pack_bytes == 0:
         version = manifests.VERSION_UNPACKED
@@ -166,6 +167,23 @@ def _flush_if_it_fits(lsm):
             raise
 
 
+cdef int reset_to_checkpoint(Keyspace keys, dict checkpoint) except -1:
+    keys.lsm.discard_memory()
+    keys.applied.size = keys.live_keys = keys.next_deadline = keys.first_deadline = 0
+    keys.all_freed = False
+    keys.changes.reset()
+    keys.conflicts_lww = keys.conflicts_type = keys.conflicts_add_remove = keys.selective = 0
+    tally_reset(keys)
+    memset(keys.reserved_keys, 0, sizeof(keys.reserved_keys))
+    memset(keys.leaves, 0, LEAVES * sizeof(Sum))
+    leaf_set_free(&keys.unfilled)
+    leaf_set_free(&keys.left)
+    keys.unheld, keys.horizon = None, Horizon()
+    if checkpoint is not None:
+        restore_checkpoint(keys, checkpoint)
+    return 0
+
+
 cdef int rebuild_memory(Keyspace keys) except -1:
     cdef bint notes = keys.notes.wanted
     checkpoint, placement, index = flushed_checkpoint(keys), keys.placement, keys.log.index
@@ -173,21 +191,9 @@ cdef int rebuild_memory(Keyspace keys) except -1:
     keys.errors.check(keys.log.wal.flush())
     reader = read_log(keys, keys.log.wal.start if checkpoint is None else checkpoint["position"])
     try:
-        keys.lsm.discard_memory()
         keys.notes.wanted = False   # these conflicts were journalled the first time
-        keys.applied.size = keys.live_keys = keys.next_deadline = keys.first_deadline = 0
-        keys.all_freed = False
-        keys.changes.reset()
-        keys.conflicts_lww = keys.conflicts_type = keys.conflicts_add_remove = keys.selective = 0
-        tally_reset(keys)
-        memset(keys.reserved_keys, 0, sizeof(keys.reserved_keys))
-        memset(keys.leaves, 0, LEAVES * sizeof(Sum))
-        leaf_set_free(&keys.unfilled)
-        leaf_set_free(&keys.left)
-        keys.unheld, keys.horizon = None, Horizon()
         keys.log.index = index[:1]
-        if checkpoint is not None:
-            restore_checkpoint(keys, checkpoint)
+        reset_to_checkpoint(keys, checkpoint)
         if placement != keys.placement:
             relocate(keys, placement)
         keys.placement = placement

@@ -50,6 +50,7 @@ from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_init
+from everwrite.wal.format cimport WAL_HEADER_BYTES
 
 from everwrite.crdt.clock import covers
 from everwrite.crdt.selection import select_changes
@@ -59,6 +60,7 @@ from everwrite.replica.background import close_in_forks
 from everwrite.replica.space.garbage import estimate_garbage
 from everwrite.replica.receiving.pull_ahead import needs_ahead
 from everwrite.replica.identity import PlacementState
+from everwrite.replica.log import log_retention
 from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.replica.sending.resync import read_state, resync_batches
 from everwrite.replica.sending.stream import Stream
@@ -70,7 +72,7 @@ DURABILITIES = ("always", "interval", "os")
 # A `Scan` in the same garbage cycle needs the components while it is deallocated.
 @cython.no_gc_clear
 cdef class Store:
-    """A store of typed keys in one directory. Open it with `everwrite.open`.
+    """A store of typed keys in one directory. `api.database.open_database` documents the options.
 
     Thread safety: all methods may be called from any thread.
     """
@@ -127,7 +129,10 @@ cdef class Store:
         self.files = PosixFiles() if files is None else files
         maintenance.sync_interval = durability == "interval"
         maintenance.log_keep_bytes = <uint64_t>-1
-        if log_keep_bytes is not None:
+        is_automatic = log_keep_bytes == "auto"
+        if is_automatic:
+            maintenance.log_keep_bytes = log_retention.EMBEDDED_KEEP_BYTES
+        elif log_keep_bytes is not None:
             maintenance.log_keep_bytes = number_of("log_keep_bytes", log_keep_bytes, 0)
         maintenance.log_keep_ms = 1000 * min(number_of("log_keep_seconds", log_keep_seconds, 0), 10**12)
         maintenance.memtable_bytes = number_of("memtable_bytes", memtable_bytes, 1)
@@ -156,6 +161,12 @@ cdef class Store:
             self.torn_bytes = recover(
                 self.keyspace, self.identity_file, self.files, self.path, store_id, tables, segment_bytes,
                 self.committer.sync_always, boot_id, pack_bytes, self.receiver.staging, ask_peers,
+            )
+            self.disk.log_readers = log_retention.LogReaders(
+                self.files, self._file("wal/unread"), adapts=is_automatic or log_keep_bytes is None,
+                segment_bytes_max=segment_bytes if is_automatic else 0,
+                # A restored store has a new id too, and an empty log.
+                is_new=self.identity.store_id == store_id and self.log.wal.end - self.log.wal.start == WAL_HEADER_BYTES,
             )
             maintenance.prepare()
             self.store_id = self.identity.store_id
@@ -527,10 +538,6 @@ cdef class Store:
         held = self.applied_dict()
         self.committer.sync()
         return held
-
-    def horizon_dict(self):
-        """The horizon that all keys have, as a new dict of origin to timestamp."""
-        return self.key_horizons().common
 
     def key_horizons(self):
         """The `Horizon`, with the higher vectors of the keys that fewer members hold."""

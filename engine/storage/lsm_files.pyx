@@ -9,7 +9,6 @@ from libc.stdlib cimport free
 
 import os
 import re
-import secrets
 import threading
 from collections import deque
 from contextlib import suppress
@@ -82,7 +81,7 @@ cdef class LsmFiles:
     """The files of a map in a folder; `Lsm` reads and writes it."""
 
     def __cinit__(self, *args, **kwargs):
-        self.seed = secrets.randbits(64)
+        self.seed = int.from_bytes(os.urandom(8))
         self.empty_epoch = ~<uint64_t>0
         self.active = memtable_new(self.seed)
         if self.active == NULL:

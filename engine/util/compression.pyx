@@ -6,10 +6,12 @@ compactions wait for the GIL at every block.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport uint8_t, uintptr_t
+from libc.stdint cimport uint8_t
+from posix.dlfcn cimport RTLD_NOW, dlerror, dlopen, dlsym
 
-import ctypes
-import importlib.util
+import os
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_reserve
 from everwrite.util.status cimport Status, check
@@ -40,15 +42,23 @@ cdef struct Library:
     Decompress decompress
 
 
-cdef uintptr_t _address(object library, str name) except? 0:
-    return ctypes.cast(getattr(library, name), ctypes.c_void_p).value
+cdef void* _address(void* library, const char* name) except NULL:
+    cdef void* function = dlsym(library, name)
+    if function == NULL:
+        raise ImportError(os.fsdecode(dlerror()))
+    return function
 
 
 cdef Library _load() except *:
-    spec = importlib.util.find_spec("zstandard._cffi")
+    # Neither the package nor ctypes is imported: both are slow to load.
+    package = find_spec("zstandard")
+    spec = package and PathFinder.find_spec("zstandard._cffi", package.submodule_search_locations)
     if spec is None:
-        raise ImportError("zstandard was built without its cffi backend: install one of its wheels")
-    library = ctypes.CDLL(spec.origin)
+        raise ImportError("zstandard is missing, or was built without its cffi backend: install one of its wheels")
+    path = os.fsencode(spec.origin)
+    cdef void* library = dlopen(path, RTLD_NOW)
+    if library == NULL:
+        raise ImportError(os.fsdecode(dlerror()))
     return Library(
         create_compressing=<Create>_address(library, "ZSTD_createCCtx"),
         create_decompressing=<Create>_address(library, "ZSTD_createDCtx"),

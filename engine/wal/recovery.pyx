@@ -121,6 +121,14 @@ def open_log(
     return OpenedLog(writer, WalReader(files, name, replay_from), dropped, valid_end)
 
 
+def check_log_tail(Files files not None, folder, uint64_t store_id, uint64_t position, uint64_t durable_to):
+    """Raise what `open_log` would for the log from `position` on. It changes nothing."""
+    starts = sorted(segment_starts(files, folder))
+    cdef _Found found = _Found(files, os.fsencode(folder), starts[max(0, bisect_right(starts, position) - 1) :])
+    found.check_segments(store_id, position, max(position, durable_to))
+    found.find_end(WalReader, position, max(position, durable_to))
+
+
 cdef _remove_spares(files, bytes folder):
     """Remove what was made ahead to become segments, and did not."""
     for name in files.listdir(folder):

@@ -57,7 +57,7 @@ cdef int segment_grow(Files files, Segment* segment, uint64_t wanted, uint64_t n
     cdef bint remap = segment.data != NULL and wanted > segment.mapped
     cdef int status
     if remap:
-        # Only one frame that is larger than a segment comes here, into a segment without any.
+        # A frame is larger than a segment, or the size of segments has grown.
         files.unmap(segment.data, segment.mapped)
         segment.data = NULL
     status = files.allocate(segment.handle, wanted)

@@ -7,8 +7,8 @@ and a lower bound after a reboot. docs/internals/formats/wal.md has the format.
 from __future__ import annotations
 
 import logging
+import os
 import struct
-import uuid
 from pathlib import Path
 from typing import Final
 
@@ -29,9 +29,9 @@ _ALL_BITS: Final = (1 << 64) - 1
 def current_boot_id() -> bytes:
     """Return 16 bytes that change when the machine reboots. Without /proc they are random."""
     try:
-        return uuid.UUID(Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()).bytes
+        return bytes.fromhex(Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").replace("-", ""))
     except OSError, ValueError:
-        return uuid.uuid4().bytes
+        return os.urandom(16)
 
 
 class Watermark:

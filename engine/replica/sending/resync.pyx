@@ -2,7 +2,6 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
-import hashlib
 import itertools
 
 import msgpack
@@ -63,6 +62,7 @@ cdef class _ResyncPlan:
                 behind = {origin: stamp for origin, stamp in behind.items() if origin >> 16 in store_ids}
         self.settled = covers(since, behind)
         filters = [each.encode() if each else b"" for each in (self.withheld, keys.unheld)]
+        import hashlib  # slow to load
         self.extent = hashlib.sha256(msgpack.packb([
             keys.own_origin >> 16, None if store_ids is None else sorted(store_ids), partitions, bits, filters,
             self.horizon.encode(), leaf_set_bytes(&keys.unfilled), keys.placement.encode(),

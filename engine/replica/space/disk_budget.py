@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
 from everwrite.keys.growth_guard import GrowthGuard
+from everwrite.replica.log.log_retention import LogReaders
 from everwrite.replica.space.write_pace import WritePace, paced_rate
 from everwrite.util.resources import table_files_wanted
 
@@ -111,9 +112,12 @@ class DiskBudget(GrowthGuard):
         throttled_until: The steady time until which writers wait for compaction, so that tombstones leave it room.
         slowest_replica: Returns the timestamp up to which every replica that is following the log has the store's
             writes; None if none lags. Local writers call it.
+        log_readers: The store's `LogReaders`, once it is open.
         logs: Whether changes of `is_full` are logged.
         frees_deleted: Whether maintenance, and not the store's user, frees the collections whose clear was deferred.
     """
+
+    log_readers: LogReaders
 
     def __init__(self, tenant: Tenant) -> None:
         self.table_bytes = TABLE_BYTES_MAX

@@ -747,7 +747,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         Annotated[int, msgspec.Meta(ge=1 << 20, le=1 << 50)] | None,
         msgspec.Meta(
             description="Size of the retained log, if the disk has room. By default, all that any peer lacks is "
-            "retained, and at least 1 GiB.",
+            "retained, and 1 GiB once a change feed or a backup has read it.",
             extra={"default": "what peers lack"},
         ),
     ] = None

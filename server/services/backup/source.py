@@ -232,6 +232,7 @@ class BackupSource:
                 await self._healer.attempt()
             if self._healer.damaged:
                 raise BackupError(self._healer.stalled or "it is repairing a damaged table")
+        self._store.announce_log_reader()
         partitions = self._partitions()
         snapshot, files = await trio.to_thread.run_sync(self._freeze, partitions)
         self._snapshots[snapshot.id] = _OpenTables(files, trio.current_time())

@@ -103,6 +103,7 @@ class Source:
     async def _read(self, request: Read) -> ShardPage:
         reader, shard, rewind = self._reader, request.shard, False
         self._check_replica(shard)
+        self._store.announce_log_reader()
         if shard.position is None:
             shard = reader.begin(shard)
             return ShardPage([], shard, reader.has_more(shard))

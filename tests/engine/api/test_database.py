@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import everwrite
+from everwrite.api.database import open_database
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support.sampling import examples
 
@@ -26,13 +27,13 @@ VALUES = st.one_of(st.binary(max_size=20), st.just(b"x" * 5000))
 
 @pytest.fixture
 def db(tmp_path):
-    with everwrite.open(tmp_path / "db", durability="os") as opened:
+    with open_database(tmp_path / "db", durability="os") as opened:
         yield opened
 
 
 def small(files=None, **options):
     """A store on a disk in memory that flushes every few keys."""
-    return everwrite.open(
+    return open_database(
         "/db", "os", files=files or MemoryFiles(), background=False, memtable_bytes=1 << 14, now_ms=NOW, **options
     )
 
@@ -40,7 +41,7 @@ def small(files=None, **options):
 # ---- as a dict ----
 
 
-@pytest.mark.parametrize("wrong", ["text", 1, None, bytearray(b"k"), memoryview(b"k")])
+@pytest.mark.parametrize("wrong", ["text", 1, None, [107]])
 def test_only_bytes_are_keys_and_values(db, wrong):
     db[b"k"] = b"v"
     calls = [
@@ -350,7 +351,7 @@ def test_deadlines(db):
 def test_threads_share_it(tmp_path, durability):
     rounds = 400 if durability == "os" else 20
     faults: list[BaseException] = []
-    with everwrite.open(tmp_path / "db", durability, memtable_bytes=1 << 16) as db:
+    with open_database(tmp_path / "db", durability, memtable_bytes=1 << 16) as db:
 
         def work(number):
             mine = {}
@@ -419,7 +420,7 @@ def test_a_forked_child_is_refused_and_the_parent_goes_on(db):
 
 
 def test_a_closed_store_refuses_everything(tmp_path):
-    db = everwrite.open(tmp_path / "db", durability="os")
+    db = open_database(tmp_path / "db", durability="os")
     db.put_many((b"%04d" % i, b"v") for i in range(2000))
     scan = db.scan()
     assert len(list(islice(scan, 10))) == 10
@@ -449,13 +450,13 @@ def test_a_closed_store_refuses_everything(tmp_path):
     ):
         with pytest.raises(everwrite.ClosedError):
             call()
-    with everwrite.open(tmp_path / "db") as again:
+    with open_database(tmp_path / "db") as again:
         assert len(again) == 2000
 
 
 def test_after_a_failed_write_no_other_is_accepted(tmp_path):
     files = MemoryFiles()
-    db = everwrite.open("/db", "os", files=files, background=False)
+    db = open_database("/db", "os", files=files, background=False)
     db[b"k"] = b"v"
     files.fail("allocate", errno.EIO)
     with pytest.raises(everwrite.StorageError):
@@ -467,7 +468,7 @@ def test_after_a_failed_write_no_other_is_accepted(tmp_path):
 
 
 def test_compacting_leaves_next_to_no_log(tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "db", durability="os") as db:
+    with open_database(tmp_path / "db", durability="os") as db:
         for number in range(2000):
             db[b"%d" % (number % 100)] = b"v" * 1000
         assert db.statistics()["log_bytes"] > 2_000_000
@@ -475,7 +476,7 @@ def test_compacting_leaves_next_to_no_log(tmp_path: Path) -> None:
         assert db.statistics()["log_bytes"] < 1000
         assert sum(file.stat().st_blocks * 512 for file in (tmp_path / "db").rglob("*")) < 400_000
         db[b"after"] = b"it"
-    with everwrite.open(tmp_path / "db") as db:
+    with open_database(tmp_path / "db") as db:
         assert len(db) == 101
         assert db[b"after"] == b"it"
         db.compact(keep_log=True)

@@ -32,7 +32,7 @@ class Queue(NamedTuple):
 
 
 def store_of(db: Database | Snapshot) -> Database:
-    return db._frozen if isinstance(db, Snapshot) else db
+    return db._store if isinstance(db, Snapshot) else db
 
 
 def all_keys(db: Database | Snapshot) -> list[bytes]:
