@@ -14,7 +14,7 @@ from starlette.convertors import Convertor, register_url_convertor
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import BaseRoute, Match, Route
+from starlette.routing import Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from everwrite.errors import EverwriteError
@@ -30,6 +30,7 @@ from everwrite.server.services.web.routes.conflict_routes import conflict_routes
 from everwrite.server.services.web.routes.dashboard_routes import dashboard_routes
 from everwrite.server.services.web.routes.database_routes import database_routes
 from everwrite.server.services.web.routes.erasure_routes import erasure_routes
+from everwrite.server.services.web.routes.failover_routes import failing_routes
 from everwrite.server.services.web.routes.feed_routes import feed_routes
 from everwrite.server.services.web.routes.home_routes import home_routes
 from everwrite.server.services.web.routes.lab_routes import lab_routes
@@ -40,7 +41,7 @@ from everwrite.server.services.web.routes.repair_routes import repair_routes
 from everwrite.server.services.web.routes.ring_routes import ring_routes
 from everwrite.server.services.web.routes.takeover_routes import takeover_routes
 from everwrite.server.services.web.routes.upgrade_routes import upgrade_routes
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.routing import Routes
 from everwrite.server.services.web.transport.connection import FAILURE
 
 if TYPE_CHECKING:
@@ -64,36 +65,30 @@ class _SegmentConvertor(Convertor[str]):
 register_url_convertor("segment", _SegmentConvertor())
 
 
-def routes_of(node: HttpNode) -> list[BaseRoute]:
+def routes_of(node: HttpNode) -> Routes:
     """All routes of a node."""
-    routes = _Routes(node)
-    return [
-        Route("/livez", routes.livez),
-        Route("/readyz", routes.readyz),
-        Route("/metrics", routes.metrics),
-        Route("/openapi.json", routes.openapi),
-        Route("/v1/status", routes.status),
-        *data_routes(node),
-        *feed_routes(
-            lambda: node.feed.subscriptions, lambda: node.state == "draining", lambda: node.frontend.databases
-        ),
-        *repair_routes(node.repairs),
-        *ring_routes(node.ring, node.multi_key_traffic, node.pin),
-        *region_routes(node.regions, node.health, node.failing),
-        *takeover_routes(node),
-        *home_routes(node.homes, node.mover, node.orders),
-        *database_routes(node.standby),
-        *conflict_routes(node),
-        *config_routes(node.configuration, lambda *entry: node.access.audit.acted(*entry)),
-        *plan_routes(node),
-        *operation_routes(node),
-        *backup_routes(node),
-        *erasure_routes(node),
-        *upgrade_routes(node),
-        *cluster_routes(node),
-        *lab_routes(lambda: node.lab),
-        *dashboard_routes(),
-    ]
+    routes = Routes()
+    _node_routes(routes, node)
+    data_routes(routes, node)
+    feed_routes(routes, node)
+    repair_routes(routes, node.repairs)
+    ring_routes(routes, node.ring, node.multi_key_traffic, node.pin)
+    region_routes(routes, node.regions, node.health)
+    failing_routes(routes, node.failing, node.regions.shown)
+    takeover_routes(routes, node)
+    home_routes(routes, node.homes, node.mover, node.orders)
+    database_routes(routes, node.standby)
+    conflict_routes(routes, node)
+    config_routes(routes, node.configuration, lambda *entry: node.access.audit.acted(*entry))
+    plan_routes(routes, node)
+    operation_routes(routes, node)
+    backup_routes(routes, node)
+    erasure_routes(routes, node)
+    upgrade_routes(routes, node)
+    cluster_routes(routes, node)
+    lab_routes(routes, lambda: node.lab)
+    dashboard_routes(routes)
+    return routes
 
 
 def make_app(node: HttpNode) -> ASGIApp:
@@ -115,39 +110,40 @@ def make_app(node: HttpNode) -> ASGIApp:
     return on_raw_path
 
 
-class _Routes:
-    def __init__(self, node: HttpNode) -> None:
-        self.node = node
-        self._document = cache(lambda app: openapi_document(app.routes))
+def _node_routes(routes: Routes, node: HttpNode) -> None:
+    document = cache(lambda: openapi_document(routes))
 
-    async def livez(self, _request: Request) -> Response:
+    @routes.add("GET /livez")
+    async def livez() -> object:
         """Liveness probe: 200 while the process answers."""
-        return json_response({"live": True})
+        return {"live": True}
 
-    @describe(other_statuses={503: "Not ready; `reasons` says why."})
-    async def readyz(self, request: Request) -> Response:
+    @routes.add("GET /readyz", other_statuses={503: "Not ready; `reasons` says why."})
+    async def readyz(request: Request) -> object:
         """Readiness probe: 200 if the node can serve, else 503."""
-        reasons = self.node.ready_reasons()
-        shown = {"ready": not reasons, "reasons": reasons, "recovering": self.node.coordination.recovering}
+        reasons = node.ready_reasons()
+        shown = {"ready": not reasons, "reasons": reasons, "recovering": node.coordination.recovering}
         # No reason to be unready: load balancers would drop every node of the region.
-        shown["recovering_from"] = self.node.health.recovering_from()
+        shown["recovering_from"] = node.health.recovering_from()
         # HAProxy takes a 404 to mean: send no new clients, but leave the present ones alone.
-        if self.node.state == "draining" and request.query_params.get("draining") == "404":
+        if node.state == "draining" and request.query_params.get("draining") == "404":
             return json_response(shown, 404)
         return json_response(shown, 503 if reasons else 200)
 
-    @describe(response=str, media_type="text/plain")
-    async def metrics(self, _request: Request) -> Response:
+    @routes.add("GET /metrics", response=str, media_type="text/plain")
+    async def scrape() -> object:
         """Get the metrics in the Prometheus text format."""
-        return Response(metrics.render(self.node), media_type=metrics.CONTENT_TYPE)
+        return Response(metrics.render(node), media_type=metrics.CONTENT_TYPE)
 
-    async def status(self, _request: Request) -> Response:
-        """Get the state of this node and of its peers."""
-        return json_response(self.node.status())
-
-    async def openapi(self, request: Request) -> Response:
+    @routes.add("GET /openapi.json")
+    async def openapi() -> object:
         """Get the OpenAPI document of these routes."""
-        return json_response(self._document(request.app))
+        return document()
+
+    @routes.add("GET /v1/status")
+    async def status() -> object:
+        """Get the state of this node and of its peers."""
+        return node.status()
 
 
 async def _http_error(request: Request, error: Exception) -> Response:

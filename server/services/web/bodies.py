@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Final
 
+import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -29,8 +30,10 @@ BODY_BYTES_MAX: Final = 64 << 10
 
 
 def json_response(content: object, status: int = 200) -> Response:
-    """An answer in JSON."""
-    return Response(json.dumps(content).encode() + b"\n", status, media_type="application/json")
+    """An answer in JSON. `content` may contain structs."""
+    return Response(
+        json.dumps(content, default=msgspec.to_builtins).encode() + b"\n", status, media_type="application/json"
+    )
 
 
 def task_response(status: Mapping[str, object]) -> Response:

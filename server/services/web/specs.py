@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import msgspec
@@ -30,7 +30,6 @@ __all__ = [
     "binary",
     "choice",
     "decode_json",
-    "describe",
     "duration",
     "moment",
     "parse_key",
@@ -46,7 +45,6 @@ LIMIT_MAX: Final = 10_000
 # The kinds of `Spec.body` that a data route gets as bytes.
 UNPARSED: Final = (bytes, object)
 
-T = TypeVar("T")
 _BAD_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
@@ -74,16 +72,6 @@ class Spec:
     response: Any = object
     media_type: str = "application/json"
     other_statuses: Mapping[int, str] = field(default_factory=dict)  # that are not errors, with their meaning
-
-
-def describe(**spec: Any) -> Callable[[T], T]:
-    """Decorate a Starlette handler with the fields of its `Spec`, for /openapi.json."""
-
-    def attach(handler: Any) -> Any:
-        handler.spec = Spec(**spec)
-        return handler
-
-    return attach
 
 
 class Base64(msgspec.Struct, forbid_unknown_fields=True):

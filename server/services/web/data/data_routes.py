@@ -20,12 +20,13 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.callers import CALLER, INSPECTION
 from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.inspection.key_rules import key_rules
-from everwrite.server.services.web.bodies import json_response, response_of
+from everwrite.server.services.web.bodies import response_of
 from everwrite.server.services.web.data.execution import OPERATIONS, TOKEN_HEADER, Execution, decoded
 from everwrite.server.services.web.data.operations import Operation, json_reply
 from everwrite.server.services.web.data.type_operations import Page
 from everwrite.server.services.web.error_responses import ApiError, bad_request
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
+from everwrite.server.services.web.routing import Query, Routes
 from everwrite.server.services.web.specs import (
     CONSISTENCY,
     DATABASE,
@@ -36,9 +37,7 @@ from everwrite.server.services.web.specs import (
     Parameter,
     binary,
     choice,
-    describe,
     parse_key,
-    parse_query,
 )
 from everwrite.server.services.web.transport.text import Reply
 from everwrite.util.json_bytes import shown_bytes
@@ -73,13 +72,12 @@ _SCAN_QUERY: Final = (
 )
 
 
-def data_routes(node: HttpNode) -> list[Route]:
-    """The routes of /v1/keys and /v1/batch."""
+def data_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the routes of /v1/keys and /v1/batch."""
 
-    @describe(query=_SCAN_QUERY, response=Page[Binary])
-    async def scan(request: Request) -> Response:
+    @routes.add("GET /v1/keys", query=_SCAN_QUERY, response=Page[Binary])
+    async def scan(request: Request, query: Query) -> Response:
         """List keys in byte order."""
-        query = parse_query(request.scope["query_string"], _SCAN_QUERY)
         prefix, level = query.get("prefix", b""), query.get("consistency")
         database = node.frontend.key_map.ids[int(query.get("database", 0))]
         request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"SCAN", b"0"), database=database)
@@ -98,11 +96,14 @@ def data_routes(node: HttpNode) -> list[Route]:
         cursor = None if last is None else "k" + base64.urlsafe_b64encode(last).decode().rstrip("=")
         return response_of(json_reply(Page([binary(key) for key in keys], cursor)))
 
-    @describe(query=(DATABASE,))
-    async def why(request: Request) -> Response:
+    for each in OPERATIONS:
+        routes.append(Route(each.path.replace("}", ":segment}"), _endpoint(node, each), methods=[each.method]))
+
+    @routes.add("GET /v1/keys/{key:segment}/why", query=(DATABASE,))
+    async def why(request: Request, query: Query) -> object:
         """Explain why a key holds its value."""
         name, key_map = parse_key(request.path_params["key"].encode("latin-1")), node.frontend.key_map
-        number = int(parse_query(request.scope["query_string"], (DATABASE,)).get("database", 0))
+        number = int(query.get("database", 0))
         request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"EW.WHY", name), database=key_map.ids[number])
         key = key_map.stored(key_map.ids[number], name)
         result = await node.intake.execute([b"EW.EXPLAIN", key], Level.ONE, None)
@@ -113,16 +114,7 @@ def data_routes(node: HttpNode) -> list[Route]:
         assert isinstance(shown, dict)
         rules = key_rules(node.planner.rules(), number, name, node.planner.region, node.orders.rule_of(number, name))
         shown |= {"database": number, "rules": rules}
-        return json_response(shown | {"policy": node.policies.policy_of(key).name, "held_by": held_by})
-
-    return [
-        Route("/v1/keys", scan),
-        *(
-            Route(each.path.replace("}", ":segment}"), _endpoint(node, each), methods=[each.method])
-            for each in OPERATIONS
-        ),
-        Route("/v1/keys/{key:segment}/why", why),
-    ]
+        return shown | {"policy": node.policies.policy_of(key).name, "held_by": held_by}
 
 
 def _endpoint(node: HttpNode, operation: Operation) -> Callable[[Request], Awaitable[Response]]:

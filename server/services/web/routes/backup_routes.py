@@ -2,41 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.server.commands.auth.rules import READ
 from everwrite.server.services.backup import messages
-from everwrite.server.services.web.bodies import error_response, json_response
+from everwrite.server.services.web.bodies import error_response
 from everwrite.server.services.web.guard import USER_KEY
-from everwrite.server.services.web.specs import Parameter, describe, moment, parse_query
+from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.specs import Parameter, moment
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
 
 __all__ = ["backup_routes"]
 
-T = TypeVar("T")
 
 MSGPACK: Final = "application/msgpack"
 NEEDED: Final = frozenset({b"dump", b"acl|getuser"})
 _COMPLETED: Final = (moment("at_ms", "The time of the backup's state, in Unix ms.", required=True),)
 
 
-def _relayed(kind: type[messages.Request]) -> Callable[[T], T]:
+def _relayed(kind: type[messages.Request]) -> dict[str, Any]:
     names = ("node", *kind.__struct_fields__)
     query = [Parameter(name, "Set by `everwrite backup`.") for name in names]
-    return describe(query=query, response=bytes, media_type=MSGPACK)
+    return {"query": query, "response": bytes, "media_type": MSGPACK}
 
 
-def backup_routes(node: HttpNode) -> list[Route]:
-    """The routes below /v1/backup."""
+def backup_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the routes below /v1/backup."""
 
     async def relay(request: Request, kind: type[messages.Request]) -> Response:
         # The files hold every key and the password hashes, so the admin right alone is not enough.
@@ -64,48 +62,38 @@ def backup_routes(node: HttpNode) -> list[Route]:
             node.access.audit.acted_repeatedly(name, client, f"GET {request.scope['path']}?node={source}".encode())
         return Response(reply, media_type=MSGPACK)
 
-    @describe(response=messages.Layout)
-    async def layout(_request: Request) -> Response:
+    @routes.add("GET /v1/backup", response=messages.Layout)
+    async def layout() -> object:
         """Show which nodes a backup can read each partition from."""
-        return json_response(msgspec.to_builtins(node.backups.layout()))
+        return node.backups.layout()
 
-    @_relayed(messages.Synchronize)
-    async def position(request: Request) -> Response:
+    @routes.add("GET /v1/backup/position", **_relayed(messages.Synchronize))
+    async def position(request: Request) -> object:
         """For backups: wait until a node has all writes made so far, and get its log position."""
         return await relay(request, messages.Synchronize)
 
-    @_relayed(messages.OpenSnapshot)
-    async def open_snapshot(request: Request) -> Response:
+    @routes.add("POST /v1/backup/snapshot", **_relayed(messages.OpenSnapshot))
+    async def open_snapshot(request: Request) -> object:
         """For backups: keep a node's table files readable."""
         return await relay(request, messages.OpenSnapshot)
 
-    @_relayed(messages.CloseSnapshot)
-    async def close_snapshot(request: Request) -> Response:
+    @routes.add("DELETE /v1/backup/snapshot", **_relayed(messages.CloseSnapshot))
+    async def close_snapshot(request: Request) -> object:
         """For backups: release a snapshot."""
         return await relay(request, messages.CloseSnapshot)
 
-    @_relayed(messages.ReadTable)
-    async def table(request: Request) -> Response:
+    @routes.add("GET /v1/backup/table", **_relayed(messages.ReadTable))
+    async def table(request: Request) -> object:
         """For backups: read from a table file of a snapshot."""
         return await relay(request, messages.ReadTable)
 
-    @_relayed(messages.ReadLog)
-    async def log(request: Request) -> Response:
+    @routes.add("GET /v1/backup/log", **_relayed(messages.ReadLog))
+    async def log(request: Request) -> object:
         """For backups: read from a node's log."""
         return await relay(request, messages.ReadLog)
 
-    @describe(query=_COMPLETED)
-    async def completed(request: Request) -> Response:
+    @routes.add("POST /v1/backup/completed", query=_COMPLETED)
+    async def completed(query: Query) -> object:
         """For backups: record a complete one, so that its age can be monitored."""
-        node.monitor.record_backup(parse_query(request.scope["query_string"], _COMPLETED)["at_ms"])
-        return json_response({"backup_at_ms": node.monitor.vitals().backup_at_ms})
-
-    return [
-        Route("/v1/backup", layout),
-        Route("/v1/backup/position", position),
-        Route("/v1/backup/snapshot", open_snapshot, methods=["POST"]),
-        Route("/v1/backup/snapshot", close_snapshot, methods=["DELETE"]),
-        Route("/v1/backup/table", table),
-        Route("/v1/backup/log", log),
-        Route("/v1/backup/completed", completed, methods=["POST"]),
-    ]
+        node.monitor.record_backup(query["at_ms"])
+        return {"backup_at_ms": node.monitor.vitals().backup_at_ms}

@@ -8,16 +8,14 @@ from urllib.parse import quote, urlencode
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.services.inspection.history.timeline import DAY_MS
 from everwrite.server.services.inspection.key_report import readable
 from everwrite.server.services.inspection.key_rules import key_rules
-from everwrite.server.services.web.bodies import json_response
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
-from everwrite.server.services.web.specs import DATABASE, Parameter, describe, duration, moment, parse_key, parse_query
+from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.specs import DATABASE, Parameter, duration, moment, parse_key
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
@@ -41,30 +39,29 @@ _HISTORY_QUERY: Final = (
 )
 
 
-def cluster_routes(node: HttpNode) -> list[Route]:
-    """The routes of /v1/cluster."""
+def cluster_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the routes of /v1/cluster."""
 
     def sees_clients(request: Request) -> bool:
         return node.access.policy.check(request.scope[USER_KEY], [b"SLOWLOG", b"GET"], None) is None
 
-    async def status(request: Request) -> Response:
+    @routes.add("GET /v1/cluster")
+    async def status() -> object:
         """Get the status of all regions, nodes and links."""
-        return json_response(await node.inspector.status())
+        return await node.inspector.status()
 
-    @describe(query=_HISTORY_QUERY)
-    async def history(request: Request) -> Response:
+    @routes.add("GET /v1/cluster/history", query=_HISTORY_QUERY)
+    async def history(query: Query) -> object:
         """Get the figures and events of the last day."""
-        query = parse_query(request.scope["query_string"], _HISTORY_QUERY)
         span_ms, region = 1000 * query.get("range", DAY_MS // 1000), query.get("region")
         found = await node.history.chart(span_ms, query.get("until_ms"), region)
         if region is not None and not found["series"] and region not in node.health.health.regions():
             raise HTTPException(404, f"there is no region {region[:100]!r}")
-        return json_response(found)
+        return found
 
-    @describe(query=_KEY_QUERY)
-    async def key_by_region(request: Request) -> Response:
+    @routes.add("GET /v1/cluster/key", query=_KEY_QUERY)
+    async def key_by_region(request: Request, query: Query) -> object:
         """Get a key's value in each region, and why it won."""
-        query = parse_query(request.scope["query_string"], _KEY_QUERY)
         key, only, number = query["key"], query.get("region"), int(query.get("database", 0))
         policy, user, rules = node.access.policy, request.scope[USER_KEY], node.planner.rules()
         selected = node.frontend.key_map.ids[number]
@@ -90,44 +87,36 @@ def cluster_routes(node: HttpNode) -> list[Route]:
             keys = ranges.get(each["region"], own)
             each.update(instance=keys.instance if keys.is_regional else None, stores=each["region"] in keys.stored_in)
         lines = key_rules(rules, number, key, node.planner.region, node.orders.rule_of(number, key))
-        return json_response(
-            {"key": shown_bytes(key, whole=True), "database": number, "rules": lines, "regions": regions}
-        )
+        return {"key": shown_bytes(key, whole=True), "database": number, "rules": lines, "regions": regions}
 
     def visible(request: Request) -> Callable[[bytes, int], bool]:
         user = request.scope[USER_KEY]
         return lambda key, database: node.access.policy.check(user, [b"TYPE", key], database) is None
 
-    async def slow_log(_request: Request) -> Response:
+    @routes.add("GET /v1/cluster/slow-log")
+    async def slow_log() -> object:
         """List the newest slow commands of all nodes."""
-        return json_response(await node.workload.slow_log())
+        return await node.workload.slow_log()
 
-    async def stalls(_request: Request) -> Response:
+    @routes.add("GET /v1/cluster/stalls")
+    async def stalls() -> object:
         """List the newest stalls of all nodes, with their causes."""
-        return json_response(await node.workload.stalls())
+        return await node.workload.stalls()
 
-    async def hot_keys(request: Request) -> Response:
+    @routes.add("GET /v1/cluster/hot-keys")
+    async def hot_keys(request: Request) -> object:
         """List the most used keys of the last minute."""
-        return json_response(await node.workload.hot_keys(visible(request), with_clients=sees_clients(request)))
+        return await node.workload.hot_keys(visible(request), with_clients=sees_clients(request))
 
-    async def big_keys(request: Request) -> Response:
+    @routes.add("GET /v1/cluster/big-keys")
+    async def big_keys(request: Request) -> object:
         """List the largest keys that the last scan of this region has found."""
-        return json_response(await node.workload.big_keys(visible(request), start=False))
+        return await node.workload.big_keys(visible(request), start=False)
 
-    async def scan_big_keys(_request: Request) -> Response:
+    @routes.add("POST /v1/cluster/big-keys")
+    async def scan_big_keys() -> object:
         """Start a scan of this region for its largest keys."""
-        return json_response(await node.workload.big_keys(lambda *_: False, start=True))
-
-    return [
-        Route("/v1/cluster", status),
-        Route("/v1/cluster/history", history),
-        Route("/v1/cluster/key", key_by_region),
-        Route("/v1/cluster/slow-log", slow_log),
-        Route("/v1/cluster/stalls", stalls),
-        Route("/v1/cluster/hot-keys", hot_keys),
-        Route("/v1/cluster/big-keys", big_keys),
-        Route("/v1/cluster/big-keys", scan_big_keys, methods=["POST"]),
-    ]
+        return await node.workload.big_keys(lambda *_: False, start=True)
 
 
 async def _across_cut(

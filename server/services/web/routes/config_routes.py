@@ -9,7 +9,6 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.errors import VersionError
 from everwrite.server.common.settings.global_config import Document
@@ -17,9 +16,9 @@ from everwrite.server.common.settings.global_settings import Value, differences,
 from everwrite.server.common.settings.instance_settings import SECTION
 from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.control.config_sync.config_agent import Wish
-from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.bodies import error_response, json_response
 from everwrite.server.services.web.guard import USER_KEY
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
@@ -54,14 +53,16 @@ class ConfigLeader(msgspec.Struct, forbid_unknown_fields=True):
     force: bool = False
 
 
-def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object]) -> list[Route]:
-    """The routes of /v1/config, and /v1/weights: the part that name servers read without an admin right."""
+def config_routes(routes: Routes, host: ConfigAgent, audit: Callable[[bytes, str, bytes], object]) -> None:
+    """Add the routes of /v1/config, and /v1/weights: the part that name servers read without an admin right."""
 
-    async def show(_request: Request) -> Response:
+    @routes.add("GET /v1/config")
+    async def show() -> object:
         """Get the cluster-wide configuration."""
-        return json_response(_with_voters(host.document))
+        return _with_voters(host.document)
 
-    async def weights(_request: Request) -> Response:
+    @routes.add("GET /v1/weights")
+    async def weights() -> object:
         """Get the weights of the regions."""
         shown = _shown(host.document)
         regions = shown["settings"].get("regions", {})
@@ -70,21 +71,19 @@ def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object
             for name, each in regions.items()
             if isinstance(each, dict) and "weight" in each
         }
-        return json_response(shown | {"settings": {"regions": found}})
+        return shown | {"settings": {"regions": found}}
 
-    async def history(_request: Request) -> Response:
+    @routes.add("GET /v1/config/history")
+    async def history() -> object:
         """List the versions of the configuration."""
-        return json_response(
-            [
-                {"version": each.version, "at_ms": each.at_ms, "by": each.by, "settings": nested(each.settings)}
-                for each in host.document.history
-            ]
-        )
+        return [
+            {"version": each.version, "at_ms": each.at_ms, "by": each.by, "settings": nested(each.settings)}
+            for each in host.document.history
+        ]
 
-    @describe(body=ConfigChange)
-    async def change(request: Request) -> Response:
+    @routes.add("POST /v1/config", body=ConfigChange, example='{"changes": {"regions.apac.weight": 0.5}, "expect": 3}')
+    async def change(request: Request, body: ConfigChange) -> object:
         """Change the cluster-wide configuration."""
-        body = await json_body(request, ConfigChange, '{"changes": {"regions.apac.weight": 0.5}, "expect": 3}')
         before = host.document.settings
         response = await _answer(body.wish())
         user, client = request.scope.get(USER_KEY, b""), ":".join(map(str, request.client or ()))
@@ -93,10 +92,9 @@ def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object
                 audit(user, client, f"RESIDENCY {path}={new or ''} (was {old or 'unset'})".encode())
         return response
 
-    @describe(body=ConfigLeader)
-    async def lead(request: Request) -> Response:
+    @routes.add("POST /v1/config/lead", body=ConfigLeader, example='{"region": "apac"}')
+    async def lead(body: ConfigLeader) -> object:
         """Make another region the configuration leader."""
-        body = await json_body(request, ConfigLeader, '{"region": "apac"}')
         if not body.region:
             raise HTTPException(400, "region is empty: it must name the new leader region")
         return await _answer(Wish(leader=body.region, forced=body.force))
@@ -106,14 +104,6 @@ def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object
             return json_response(_with_voters(await host.change(wish)))
         except VersionError as error:
             return error_response(409, "other_version", str(error), version=host.document.version)
-
-    return [
-        Route("/v1/weights", weights),
-        Route("/v1/config", show),
-        Route("/v1/config", change, methods=["POST"]),
-        Route("/v1/config/history", history),
-        Route("/v1/config/lead", lead, methods=["POST"]),
-    ]
 
 
 def _with_voters(document: Document) -> dict[str, Any]:

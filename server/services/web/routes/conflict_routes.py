@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import trio
 from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.bindings.discarded import RULE_NAMES, VOID_RULES
 from everwrite.crdt.database_keys import client_key, database_number, database_of
@@ -20,11 +18,11 @@ from everwrite.server.common.settings.global_settings import NO_POLICY, taken
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.services.conflicts.restoring import restore
-from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.data.execution import decoded
 from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
-from everwrite.server.services.web.specs import LIMIT, Parameter, choice, describe, moment, parse_query
+from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.specs import LIMIT, Parameter, choice, moment
 from everwrite.types.table import types_with
 from everwrite.util.json_bytes import shown_bytes
 
@@ -55,8 +53,8 @@ _FILTERS = (
 )
 
 
-def conflict_routes(node: HttpNode) -> list[Route]:
-    """The routes of /v1/buckets and /v1/conflicts."""
+def conflict_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the routes of /v1/buckets and /v1/conflicts."""
     policies, journal = node.policies, node.journal
 
     def shown(conflict: Conflict, *, whole: bool = False) -> dict[str, Any]:
@@ -74,34 +72,34 @@ def conflict_routes(node: HttpNode) -> list[Route]:
             raise ApiError(404, "not_found", "no conflict with this id is in the journal of this node")
         return found
 
-    async def buckets(_request: Request) -> Response:
+    @routes.add("GET /v1/buckets")
+    async def buckets() -> object:
         """List the buckets that have a conflict policy."""
-        return json_response(policies.shown())
+        return policies.shown()
 
-    @describe(body=BucketPolicy)
-    async def set_bucket(request: Request) -> Response:
+    @routes.add("POST /v1/buckets", body=BucketPolicy, example='{"prefix": "orders:", "policy": "siblings"}')
+    async def set_bucket(body: BucketPolicy) -> object:
         """Set the conflict policy of a bucket."""
-        body = await json_body(request, BucketPolicy, '{"prefix": "orders:", "policy": "siblings"}')
         bucket = f"buckets.{body.prefix}"
         # Taken out, what some nodes' own configurations say would come back.
         policy = taken(f"{bucket}.policy", body.policy or NO_POLICY)
         await node.configuration.change(Wish({f"{bucket}.policy": policy, f"{bucket}.resolver": body.resolver or None}))
-        return json_response(policies.shown())
+        return policies.shown()
 
-    @describe(query=_FILTERS)
-    async def conflicts(request: Request) -> Response:
+    @routes.add("GET /v1/conflicts", query=_FILTERS)
+    async def conflicts(query: Query) -> object:
         """List the newest entries of this node's conflict journal."""
         # It may take a while to find none.
-        found = await trio.to_thread.run_sync(
-            partial(journal.find, **parse_query(request.scope["query_string"], _FILTERS))
-        )
-        return json_response([*map(shown, found)])
+        found = await trio.to_thread.run_sync(partial(journal.find, **query))
+        return [*map(shown, found)]
 
-    async def conflict(request: Request) -> Response:
+    @routes.add("GET /v1/conflicts/{id}")
+    async def conflict(request: Request) -> object:
         """Get one conflict with its whole values."""
-        return json_response(shown(requested(request), whole=True))
+        return shown(requested(request), whole=True)
 
-    async def restore_conflict(request: Request) -> Response:
+    @routes.add("POST /v1/conflicts/{id}/restore")
+    async def restore_conflict(request: Request) -> object:
         """Write the discarded value again, with its own TTL or else that of the key."""
         found, key_map = requested(request), node.frontend.key_map
         if (number := key_map.number_of(found.key)) is None:
@@ -113,15 +111,7 @@ def conflict_routes(node: HttpNode) -> list[Route]:
         async def run(*words: bytes) -> Any:
             return decoded((await node.intake.execute(words, node.coordination.level_of([found.key]), None)).reply)
 
-        return json_response({"restored": await restore(found, run, node.store.now_ms())})
-
-    return [
-        Route("/v1/buckets", buckets),
-        Route("/v1/buckets", set_bucket, methods=["POST"]),
-        Route("/v1/conflicts", conflicts),
-        Route("/v1/conflicts/{id}", conflict),
-        Route("/v1/conflicts/{id}/restore", restore_conflict, methods=["POST"]),
-    ]
+        return {"restored": await restore(found, run, node.store.now_ms())}
 
 
 def _readable_content(kind: str, content: Sequence[tuple[bytes, bytes]]) -> dict[str, object]:

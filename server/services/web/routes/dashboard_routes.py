@@ -10,9 +10,8 @@ from typing import Final
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.routing import Routes
 
 __all__ = ["dashboard_routes"]
 
@@ -31,20 +30,18 @@ _HEADERS: Final = {
 }
 
 
-def dashboard_routes() -> list[Route]:
-    """The routes of the page and its files."""
+def dashboard_routes(routes: Routes) -> None:
+    """Add the routes of the page and its files."""
 
-    @describe(response=str, media_type="text/html")
-    async def page(_request: Request) -> Response:
+    @routes.add("GET /", response=str, media_type="text/html")
+    async def page() -> object:
         """Open the dashboard."""
         return _response("index.html")
 
-    @describe(response=str, media_type="*/*")
-    async def file(request: Request) -> Response:
+    @routes.add("GET /dashboard/{name}", response=str, media_type="*/*")
+    async def file(request: Request) -> object:
         """Get a script, style sheet or image of the dashboard."""
         return _response(request.path_params["name"])
-
-    return [Route("/", page), Route("/dashboard/{name}", file)]
 
 
 @cache

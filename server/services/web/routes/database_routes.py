@@ -7,16 +7,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
-from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES
 from everwrite.server.common.planning.ownership_groups import grouped
 from everwrite.server.control.database_moves.messages import Discard, Order, Show, ShowLate, ShowOwners, Transfer
-from everwrite.server.services.web.bodies import json_body, json_response
+from everwrite.server.services.web.bodies import json_response
 from everwrite.server.services.web.error_responses import bad_request
-from everwrite.server.services.web.specs import Parameter, choice, describe, parse_query
+from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.specs import Parameter, choice
 
 if TYPE_CHECKING:
     from everwrite.server.control.database_moves.service import Standby
@@ -85,55 +84,47 @@ _RUNNING: Final = {202: "Still running: repeat the request to wait for its resul
 _EXAMPLE: Final = '{"database": 1, "region": "apac"}'
 
 
-def database_routes(host: Standby) -> list[Route]:
-    """The routes of /v1/ownership and /v1/databases."""
+def database_routes(routes: Routes, host: Standby) -> None:
+    """Add the routes of /v1/ownership and /v1/databases."""
 
     async def answer(order: Order, shown: Callable[[Any], object] = lambda result: result) -> Response:
         if (result := await host.order(order)) is None:
             return json_response({"running": True}, 202)
         return json_response(shown(msgspec.json.decode(result)))
 
-    async def show(_request: Request) -> Response:
+    @routes.add("GET /v1/databases")
+    async def show() -> object:
         """List the instances of the regional databases, and the databases with writes that were set aside."""
         return await answer(Show())
 
-    @describe(query=_OWNERS, other_statuses=_RUNNING)
-    async def owners(request: Request) -> Response:
+    @routes.add("GET /v1/ownership", query=_OWNERS, other_statuses=_RUNNING)
+    async def owners(query: Query) -> object:
         """List each database and bucket with its scope, home, policy, size, limit and unreplicated writes."""
-        query = parse_query(request.scope["query_string"], _OWNERS)
         order = ShowOwners(query.get("exact") == "true")
         return await (answer(order, grouped) if query.get("grouped") == "true" else answer(order))
 
-    @describe(body=InstanceTakeover, other_statuses=_RUNNING)
-    async def take_over(request: Request) -> Response:
+    @routes.add(
+        "POST /v1/databases/take-over",
+        body=InstanceTakeover,
+        other_statuses=_RUNNING,
+        example='{"database": 1, "region": "apac", "alias": 9}',
+    )
+    async def take_over(body: InstanceTakeover) -> object:
         """Serve a lost region's instance in another region."""
-        body = await json_body(request, InstanceTakeover, '{"database": 1, "region": "apac", "alias": 9}')
         return await answer(body.transfer(host.region))
 
-    @describe(body=InstanceChoice, other_statuses=_RUNNING)
-    async def hand_back(request: Request) -> Response:
+    @routes.add("POST /v1/databases/hand-back", body=InstanceChoice, other_statuses=_RUNNING, example=_EXAMPLE)
+    async def hand_back(body: InstanceChoice) -> object:
         """Return an instance to its region."""
-        body = await json_body(request, InstanceChoice, _EXAMPLE)
         return await answer(body.transfer(host.region))
 
-    @describe(query=_QUERY, other_statuses=_RUNNING)
-    async def unreplicated(request: Request) -> Response:
+    @routes.add("GET /v1/databases/unreplicated", query=_QUERY, other_statuses=_RUNNING)
+    async def unreplicated(query: Query) -> object:
         """List a page of the writes that a takeover or a sealed move has left out."""
-        query = parse_query(request.scope["query_string"], _QUERY)
         number, region = int(query.get("database", 1)), query.get("region", ALL_REGIONS)
         return await answer(ShowLate(number, region, query.get("cursor", b"")))
 
-    @describe(body=SealedChoice, other_statuses=_RUNNING)
-    async def discard(request: Request) -> Response:
+    @routes.add("POST /v1/databases/discard", body=SealedChoice, other_statuses=_RUNNING, example=_EXAMPLE)
+    async def discard(body: SealedChoice) -> object:
         """Delete the unreplicated writes of an instance, a database or all buckets."""
-        body = await json_body(request, SealedChoice, _EXAMPLE)
         return await answer(Discard(body.database, body.region or ALL_REGIONS, body.force))
-
-    return [
-        Route("/v1/ownership", owners),
-        Route("/v1/databases", show),
-        Route("/v1/databases/take-over", take_over, methods=["POST"]),
-        Route("/v1/databases/hand-back", hand_back, methods=["POST"]),
-        Route("/v1/databases/unreplicated", unreplicated),
-        Route("/v1/databases/discard", discard, methods=["POST"]),
-    ]

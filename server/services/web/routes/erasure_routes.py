@@ -11,15 +11,15 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.crdt.database_keys import client_key, database_number, database_of
 from everwrite.errors import ConfigError
 from everwrite.server.commands.handlers.internal.erasures import Order
 from everwrite.server.control.erasure.service import ErasureStatus
-from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.bodies import error_response
 from everwrite.server.services.web.guard import USER_KEY
-from everwrite.server.services.web.specs import Parameter, describe, parse_query
+from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.specs import Parameter, parse_query
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -72,8 +72,8 @@ def share_dry_runs(node: HttpNode) -> None:
     node.inspector.redactions[_DRY_RUNS] = _without
 
 
-def erasure_routes(node: HttpNode) -> list[Route]:
-    """The routes of /v1/erasures."""
+def erasure_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the routes of /v1/erasures."""
 
     def refusal(request: Request) -> Response | None:
         user = node.access.directory.users.get(request.scope[USER_KEY])
@@ -85,10 +85,9 @@ def erasure_routes(node: HttpNode) -> list[Route]:
     def status_of(request: Request) -> ErasureStatus | None:
         return node.erasures.status(parse_query(request.scope["query_string"], _ID)["id"][:100])
 
-    @describe(body=ErasureRequest, response=ErasureStatus)
-    async def start(request: Request) -> Response:
+    @routes.add("POST /v1/erasures", body=ErasureRequest, response=ErasureStatus, example='{"keys": ["user:1"]}')
+    async def start(request: Request, body: ErasureRequest) -> object:
         """Erase keys, and their bytes, on every node."""
-        body = await json_body(request, ErasureRequest, '{"keys": ["user:1"]}')
         if refused := refusal(request):
             return refused
         if body.prefix and body.prefix.endswith("*"):
@@ -107,32 +106,25 @@ def erasure_routes(node: HttpNode) -> list[Route]:
         where = ",".join(map(str, order.databases)) if body.databases else "all"
         action = f"ERASE {order.id}{' (dry run)' * body.dry_run}: {what}, databases {where}"
         node.access.audit.acted(*_caller(request), action.encode())
-        return json_response(msgspec.to_builtins(node.erasures.status(order.id)))
+        return node.erasures.status(order.id)
 
-    @describe(response=list[Order])
-    async def orders(_request: Request) -> Response:
+    @routes.add("GET /v1/erasures", response=list[Order])
+    async def orders() -> object:
         """List the erasures, with the hashes by which a restore skips their keys."""
-        return json_response(msgspec.to_builtins(node.erasures.orders()))
+        return node.erasures.orders()
 
-    @describe(query=_ID, response=ErasureStatus)
-    async def progress(request: Request) -> Response:
+    @routes.add("GET /v1/erasures/progress", query=_ID, response=ErasureStatus)
+    async def progress(request: Request) -> object:
         """Get the progress of an erasure."""
         if (status := status_of(request)) is None:
             return error_response(404, "not_found", "this node knows no such erasure: see `everwrite erasures`")
-        return json_response(msgspec.to_builtins(status))
+        return status
 
-    @describe(query=_ID, response=MatchedKeys)
-    async def matched(request: Request) -> Response:
+    @routes.add("GET /v1/erasures/keys", query=_ID, response=MatchedKeys)
+    async def matched(request: Request) -> object:
         """List the keys of a recent dry run: up to 1,000 of each node, and only those that this region may store."""
         if refused := refusal(request):
             return refused
         if (status := status_of(request)) is None or not status.dry_run:
             return error_response(404, "not_found", "this node knows no such dry run")
-        return json_response(msgspec.to_builtins(await _matched_keys(node.inspector, status), str_keys=True))
-
-    return [
-        Route("/v1/erasures", start, methods=["POST"]),
-        Route("/v1/erasures", orders),
-        Route("/v1/erasures/progress", progress),
-        Route("/v1/erasures/keys", matched),
-    ]
+        return await _matched_keys(node.inspector, status)

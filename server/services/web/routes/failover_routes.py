@@ -7,13 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from starlette.exceptions import HTTPException
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.server.control.region_health.plan import Action
-from everwrite.server.services.web.bodies import error_response, json_body, json_response
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
     from everwrite.server.control.region_health.manual_failover import Failing
@@ -43,40 +40,33 @@ class RegionPlan(msgspec.Struct, forbid_unknown_fields=True):
     to: Annotated[str, msgspec.Meta(min_length=1)] | None = None
 
 
-def failing_routes(host: Failing, shown: Callable[[], list[dict[str, Any]]]) -> list[Route]:
-    """The routes of /v1/regions that are about failures; `shown` gives what /v1/regions shows."""
+def failing_routes(routes: Routes, host: Failing, shown: Callable[[], list[dict[str, Any]]]) -> None:
+    """Add the routes of /v1/regions that are about failures; `shown` gives what /v1/regions shows."""
 
-    @describe(body=RegionFailure)
-    async def fail(request: Request) -> Response:
+    @routes.add("POST /v1/regions/fail", body=RegionFailure, example='{"region": "apac", "reason": "no power"}')
+    async def fail(body: RegionFailure) -> object:
         """Declare a region failed."""
-        body = await json_body(request, RegionFailure, '{"region": "apac", "reason": "no power"}')
         refusal = host.fail(body.region, by=body.by, reason=body.reason, force=body.force)
         if refusal is not None:
             return error_response(409, "region_refused", refusal)
-        return json_response(shown())
+        return shown()
 
-    @describe(body=RegionRestore)
-    async def restore(request: Request) -> Response:
+    @routes.add("POST /v1/regions/restore", body=RegionRestore, example='{"region": "apac"}')
+    async def restore(body: RegionRestore) -> object:
         """Return a failed or drained region to service."""
-        body = await json_body(request, RegionRestore, '{"region": "apac"}')
         note = {"warnings": warnings} if (warnings := await host.restore(body.region, force=body.force)) else {}
-        return json_response([each | note if each["region"] == body.region else each for each in shown()])
+        return [each | note if each["region"] == body.region else each for each in shown()]
 
-    @describe(body=RegionPlan)
-    async def plan(request: Request) -> Response:
+    @routes.add(
+        "POST /v1/regions/plan", body=RegionPlan, example='{"action": "drain", "region": "apac", "to": "eu-west"}'
+    )
+    async def plan(body: RegionPlan) -> object:
         """Preview a drain, failure or restore."""
-        body = await json_body(request, RegionPlan, '{"action": "drain", "region": "apac", "to": "eu-west"}')
         if (body.action is Action.DRAIN) != (body.to is not None):
             raise HTTPException(400, "to names the target region: it is required for drain, and invalid otherwise")
-        return json_response(host.plan(body.action, body.region, body.to))
+        return host.plan(body.action, body.region, body.to)
 
-    async def missed(_request: Request) -> Response:
+    @routes.add("GET /v1/regions/missed")
+    async def missed() -> object:
         """List the writes that had not been replicated when a region failed."""
-        return json_response(host.missed.shown())
-
-    return [
-        Route("/v1/regions/fail", fail, methods=["POST"]),
-        Route("/v1/regions/restore", restore, methods=["POST"]),
-        Route("/v1/regions/plan", plan, methods=["POST"]),
-        Route("/v1/regions/missed", missed),
-    ]
+        return host.missed.shown()

@@ -9,10 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import AuthenticationError, CursorError, CursorExpiredError, Unavailable
 from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import Selection, SnapshotMode, snapshot_mode
@@ -20,12 +18,14 @@ from everwrite.feed.events import as_document
 from everwrite.server.services.feed.subscriptions import Subscription
 from everwrite.server.services.web.bodies import error_response
 from everwrite.server.services.web.guard import CREDENTIAL_KEY, USER_KEY
-from everwrite.server.services.web.specs import Parameter, choice, describe, parse_query, switch
+from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.specs import DATABASE, Parameter, choice, switch
 from everwrite.server.services.web.transport.exchange import GONE_KEY
 from everwrite.util.choices import parse_choice, parse_switch
 
 if TYPE_CHECKING:
     from everwrite.server.services.feed.subscriptions import Subscriptions
+    from everwrite.server.services.web.node import HttpNode
 
 __all__ = ["feed_routes"]
 
@@ -57,41 +57,34 @@ _QUERY: Final = (
         {"type": "string", "enum": list(get_args(SnapshotMode))},
         _snapshot,
     ),
-    choice("database", "The Redis database. Default: 0.", [str(number) for number in range(DATABASES)]),
+    DATABASE,
     choice("format", "Default: `sse` if the Accept header asks for it, else `ndjson`.", list(_MEDIA_TYPES)),
     switch("follow", "With `false`, the response ends when it has caught up."),
 )
 _LAST_EVENT_ID: Final = Parameter("Last-Event-ID", "Replaces `cursor`; a reconnecting EventSource sends it.")
 
 
-def feed_routes(
-    subscriptions: Callable[[], Subscriptions], draining: Callable[[], bool], databases: Callable[[], list[int]]
-) -> list[Route]:
-    """The route of the change feed. `databases()` gives the ids by number.
+def feed_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the route of the change feed. A stream ends once the node drains, or its database selects other keys."""
 
-    A stream ends once `draining()` is true, or its database number selects other keys.
-    """
-
-    @describe(query=_QUERY, headers=[_LAST_EVENT_ID], response=str, media_type=_MEDIA_TYPES["sse"])
-    async def changes(request: Request) -> Response:
+    @routes.add("GET /v1/changes", query=_QUERY, headers=[_LAST_EVENT_ID], response=str, media_type=_MEDIA_TYPES["sse"])
+    async def changes(request: Request, query: Query) -> object:
         """Stream the change feed, as server-sent events or NDJSON."""
-        scope, query = request.scope, parse_query(request.scope["query_string"], _QUERY)
-        selection = Selection(query.get("prefix", b""), databases()[int(query.get("database", 0))])
+        scope, subscriptions = request.scope, node.feed.subscriptions
+        selection = Selection(query.get("prefix", b""), node.frontend.databases[int(query.get("database", 0))])
         snapshot, host = query.get("snapshot", "after_loss"), request.client.host if request.client else "unknown"
         subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, snapshot, host)
         form = query.get("format", "sse" if _MEDIA_TYPES["sse"] in request.headers.get("accept", "") else "ndjson")
         cursor = request.headers.get(_LAST_EVENT_ID.name) or query.get("cursor", "")
         try:
-            first = await subscriptions().fetch(subscription, cursor, 0.0)
+            first = await subscriptions.fetch(subscription, cursor, 0.0)
         except tuple(_ERRORS) as error:
             return error_response(*_ERRORS[type(error)], str(error))
 
         def has_ended() -> bool:
-            return draining() or selection.database not in databases()
+            return node.state == "draining" or selection.database not in node.frontend.databases
 
-        return _Stream(subscriptions(), subscription, first, form, query.get("follow", True), has_ended)
-
-    return [Route("/v1/changes", changes)]
+        return _Stream(subscriptions, subscription, first, form, query.get("follow", True), has_ended)
 
 
 class _Stream(Response):

@@ -5,14 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.crdt.database_keys import DATABASES, database_prefix
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
-from everwrite.server.services.web.bodies import json_body, json_response
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
     from everwrite.server.requests.homes.homes import Homes
@@ -56,36 +52,29 @@ class OrderMove(msgspec.Struct, forbid_unknown_fields=True):
     failover: Literal["manual", "automatic"] | None = None
 
 
-def home_routes(host: Homes, mover: Mover, orders: OrderSteward) -> list[Route]:
-    """The routes of /v1/homes."""
+def home_routes(routes: Routes, host: Homes, mover: Mover, orders: OrderSteward) -> None:
+    """Add the routes of /v1/homes."""
 
-    async def show(_request: Request) -> Response:
+    @routes.add("GET /v1/homes")
+    async def show() -> object:
         """List the buckets and databases that have a home region."""
-        return json_response(host.shown())
+        return host.shown()
 
-    @describe(body=HomeMove)
-    async def move(request: Request) -> Response:
+    @routes.add("POST /v1/homes", body=HomeMove, example='{"prefix": "orders:", "region": "apac"}')
+    async def move(body: HomeMove) -> object:
         """Move the home region of a bucket or database."""
-        body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
         region = body.region or ""
         await mover.move(body.stored_prefix, region, force=body.force, automatic=body.automatic, seal=body.seal)
-        return json_response(host.shown())
+        return host.shown()
 
-    async def show_ordered(_request: Request) -> Response:
+    @routes.add("GET /v1/homes/ordered")
+    async def show_ordered() -> object:
         """List the homes of ordered commands."""
-        return json_response(orders.shown())
+        return orders.shown()
 
-    @describe(body=OrderMove)
-    async def move_ordered(request: Request) -> Response:
+    @routes.add("POST /v1/homes/ordered", body=OrderMove, example='{"database": 0, "region": "apac"}')
+    async def move_ordered(body: OrderMove) -> object:
         """Move the home of ordered commands."""
-        body = await json_body(request, OrderMove, '{"database": 0, "region": "apac"}')
         automatic = None if body.failover is None else body.failover == "automatic"
         await orders.move(body.database, body.region or "", force=body.force, automatic=automatic)
-        return json_response(orders.shown())
-
-    return [
-        Route("/v1/homes", show),
-        Route("/v1/homes", move, methods=["POST"]),
-        Route("/v1/homes/ordered", show_ordered),
-        Route("/v1/homes/ordered", move_ordered, methods=["POST"]),
-    ]
+        return orders.shown()

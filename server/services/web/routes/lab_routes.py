@@ -9,11 +9,10 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.errors import EverwriteError
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.routing import Routes
 
 __all__ = ["LabHost", "lab_routes"]
 
@@ -32,24 +31,23 @@ class LabCommand(msgspec.Struct, forbid_unknown_fields=True):
     arguments: list[str] = []
 
 
-def lab_routes(lab_of: Callable[[], LabHost | None]) -> list[Route]:
-    """The routes of /v1/lab."""
+def lab_routes(routes: Routes, lab_of: Callable[[], LabHost | None]) -> None:
+    """Add the routes of /v1/lab."""
 
-    async def show(_request: Request) -> Response:
+    @routes.add("GET /v1/lab")
+    async def show() -> object:
         """Get the lab's nodes, cut links and demo load, or `{"active": false}` outside a lab."""
         lab = lab_of()
-        return json_response({"active": False}) if lab is None else await _run(lab, "overview", [])
+        return {"active": False} if lab is None else await _run(lab, "overview", [])
 
-    @describe(body=LabCommand)
-    async def control(request: Request) -> Response:
+    @routes.add("POST /v1/lab", body=LabCommand)
+    async def control(request: Request) -> object:
         """In a lab, cut or heal links, kill or start nodes, or switch the demo load."""
         lab = lab_of()
         if lab is None:
             raise HTTPException(404, "this node was not started by `everwrite lab`")
         body = await json_body(request, LabCommand, '{"command": "cut", "arguments": ["us-east", "apac"]}')
         return await _run(lab, body.command, body.arguments)
-
-    return [Route("/v1/lab", show), Route("/v1/lab", control, methods=["POST"])]
 
 
 async def _run(lab: LabHost, command: str, arguments: list[str]) -> Response:

@@ -5,22 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.planning.plans import ChangePlan
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.instance_settings import instance_in
-from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.error_responses import ApiError, bad_request
 from everwrite.server.services.web.routes.config_routes import ConfigChange
 from everwrite.server.services.web.routes.database_routes import InstanceChoice, InstanceTakeover
 from everwrite.server.services.web.routes.failover_routes import RegionRestore
 from everwrite.server.services.web.routes.home_routes import HomeMove
 from everwrite.server.services.web.routes.region_routes import Drain, Expulsion
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
@@ -45,16 +41,18 @@ class PlanRequest(msgspec.Struct, forbid_unknown_fields=True):
             raise ValueError("give one change")
 
 
-def plan_routes(node: HttpNode) -> list[Route]:
-    """The route /v1/plan."""
+def plan_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the route /v1/plan."""
 
-    @describe(body=PlanRequest, response=ChangePlan)
-    async def plan(request: Request) -> Response:
+    @routes.add(
+        "POST /v1/plan",
+        body=PlanRequest,
+        response=ChangePlan,
+        example='{"config": {"changes": {"buckets.eu:.regions": "eu-west"}}}',
+    )
+    async def plan(body: PlanRequest) -> object:
         """Preview what a change does to the data, and why it would be refused."""
-        body = await json_body(request, PlanRequest, '{"config": {"changes": {"buckets.eu:.regions": "eu-west"}}}')
-        return json_response(msgspec.to_builtins(await node.planner.plan(_change_of(body, node))))
-
-    return [Route("/v1/plan", plan, methods=["POST"])]
+        return await node.planner.plan(_change_of(body, node))
 
 
 def _change_of(body: PlanRequest, node: HttpNode) -> Change:

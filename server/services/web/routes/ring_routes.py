@@ -7,7 +7,6 @@ from typing import Any
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import Ring
@@ -22,58 +21,46 @@ from everwrite.server.common.placement.view import (
 )
 from everwrite.server.control.rings.ring_changes import APPLY_SECONDS_MAX, Pin, Traffic, carry_out, with_layout
 from everwrite.server.control.rings.ring_host import LocalRing
-from everwrite.server.services.web.bodies import error_response, json_response, small_body
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.bodies import error_response, small_body
+from everwrite.server.services.web.routing import Routes
 
 __all__ = ["ring_routes"]
 
 
-def ring_routes(host: LocalRing, traffic: Traffic, pin: Pin) -> list[Route]:
-    """The routes below /v1/ring."""
-    handlers = _Handlers(host, traffic, pin)
-    return [
-        Route("/v1/ring", handlers.show),
-        Route("/v1/ring/plan", handlers.plan, methods=["POST"]),
-        Route("/v1/ring/apply", handlers.apply, methods=["POST"]),
-        Route("/v1/ring/pin", handlers.pin, methods=["POST"]),
-    ]
+def ring_routes(routes: Routes, host: LocalRing, traffic: Traffic, pin: Pin) -> None:
+    """Add the routes below /v1/ring."""
 
-
-class _Handlers:
-    def __init__(self, host: LocalRing, traffic: Traffic, pin: Pin) -> None:
-        self._host, self._traffic, self._pin = host, traffic, pin
-
-    def _shown(self, ring: Ring) -> dict[str, Any]:
-        shown = ring_shown(ring, *self._host.states(), self._host.leadership())
+    def described(ring: Ring) -> dict[str, Any]:
+        shown = ring_shown(ring, *host.states(), host.leadership())
         for node in shown["nodes"]:
-            node["address"] = self._host.announced_address(node["name"]) or node["address"]
-        return {**shown, "placement": placement_shown(self._host.placement), "fills": self._host.fills()}
+            node["address"] = host.announced_address(node["name"]) or node["address"]
+        return {**shown, "placement": placement_shown(host.placement), "fills": host.fills()}
 
-    async def show(self, _request: Request) -> Response:
+    @routes.add("GET /v1/ring")
+    async def show() -> object:
         """Get the ring of this region."""
-        ring = self._host.ring
-        return _no_ring() if ring is None else json_response(self._shown(ring))
+        ring = host.ring
+        return _no_ring() if ring is None else described(ring)
 
-    @describe(body=ChangeBody)
-    async def plan(self, request: Request) -> Response:
+    @routes.add("POST /v1/ring/plan", body=ChangeBody)
+    async def plan(request: Request) -> object:
         """Preview what a ring change would move, and which commands it would break."""
-        change, ring = await _change(request), self._host.ring
+        change, ring = await _change(request), host.ring
         if ring is None:
             return _no_ring()
         try:
-            shown = plan_shown(ring, with_layout(self._host, change), self._host.partition_bytes())
+            shown = plan_shown(ring, with_layout(host, change), host.partition_bytes())
         except ValueError as error:
             return error_response(409, "ring_refused", str(error))
-        traffic = await self._traffic() if shown["separates_keys"] else None
-        return json_response({**shown, "multi_key_traffic": traffic})
+        return {**shown, "multi_key_traffic": await traffic() if shown["separates_keys"] else None}
 
-    @describe(body=ChangeBody)
-    async def apply(self, request: Request) -> Response:
+    @routes.add("POST /v1/ring/apply", body=ChangeBody)
+    async def apply(request: Request) -> object:
         """Change the ring; answers once the nodes have agreed."""
-        change, ring = await _change(request), self._host.ring
+        change, ring = await _change(request), host.ring
         if ring is None:
             return _no_ring()
-        wanted = await carry_out(self._host, change)
+        wanted = await carry_out(host, change)
         if wanted.error is not None:
             return error_response(409, "ring_refused", wanted.error)
         if wanted.ring is None:
@@ -82,20 +69,20 @@ class _Handlers:
                 "still be committed: try again, unless /v1/ring shows it as finished"
             )
             return error_response(504, "ring_undecided", message, outcome="unknown")
-        return json_response(self._shown(wanted.ring))
+        return described(wanted.ring)
 
-    @describe(body=PinBody)
-    async def pin(self, request: Request) -> Response:
+    @routes.add("POST /v1/ring/pin", body=PinBody)
+    async def add_pins(request: Request) -> object:
         """Keep databases or buckets on one replica set from now on."""
         try:
             pins = pins_in(await small_body(request))
         except ValueError as error:
             raise HTTPException(400, str(error)) from None
         try:
-            waits_for = await self._pin(pins)
+            waits_for = await pin(pins)
         except ValueError as error:
             return error_response(409, "ring_refused", f"nothing was pinned: {error}")
-        return json_response({"placement": placement_shown(self._host.placement), "waits_for": waits_for})
+        return {"placement": placement_shown(host.placement), "waits_for": waits_for}
 
 
 async def _change(request: Request) -> Change:

@@ -5,17 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.server.control.planning.region_takeover import Step
 from everwrite.server.control.region_health.plan import SERVING
 from everwrite.server.requests.homes.homes import refused
-from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.routes.failover_routes import RegionRestore
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
@@ -29,23 +25,22 @@ class HandBack(msgspec.Struct, forbid_unknown_fields=True):
     region: str
 
 
-def takeover_routes(node: HttpNode) -> list[Route]:
-    """The routes /v1/regions/take-over and /v1/regions/hand-back."""
+def takeover_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the routes /v1/regions/take-over and /v1/regions/hand-back."""
 
-    @describe(body=RegionRestore)
-    async def take_over(request: Request) -> Response:
+    @routes.add("POST /v1/regions/take-over", body=RegionRestore, example='{"region": "apac"}')
+    async def take_over(body: RegionRestore) -> object:
         """Carry out the next step of a lost region's takeover. Repeat it until `done` is null."""
-        body, view = await json_body(request, RegionRestore, '{"region": "apac"}'), await node.inspector.view()
+        view = await node.inspector.view()
         if body.region not in view.lost:
             raise ApiError(409, "region_refused", f"{body.region[:100]} is not a region that is down or expelled")
         if body.region in view.unconfirmed and not body.force:
             raise ApiError(409, "region_refused", f"this region may be cut off: if {body.region} is down, add --force")
         return await _run_first(node.takeover.steps(body.region, view, force=body.force))
 
-    @describe(body=HandBack)
-    async def hand_back(request: Request) -> Response:
+    @routes.add("POST /v1/regions/hand-back", body=HandBack, example='{"region": "apac"}')
+    async def hand_back(body: HandBack) -> object:
         """Undo the next step of a region's takeover. Repeat it until `done` is null."""
-        body = await json_body(request, HandBack, '{"region": "apac"}')
         if not (steps := node.takeover.undo_steps(body.region)):
             node.takeover.forget(body.region)
         elif absent := sorted(node.inspector.members().keys() - (await node.inspector.view()).usage.keys()):
@@ -55,16 +50,11 @@ def takeover_routes(node: HttpNode) -> list[Route]:
             raise refused(f"{body.region} is {state.value}, and gets its keys back once it has caught up")
         return await _run_first(steps)
 
-    return [
-        Route("/v1/regions/take-over", take_over, methods=["POST"]),
-        Route("/v1/regions/hand-back", hand_back, methods=["POST"]),
-    ]
 
-
-async def _run_first(steps: list[Step]) -> Response:
+async def _run_first(steps: list[Step]) -> dict[str, object]:
     for step in steps:
         if step.run:
             if isinstance(shortfall := await step.run(), str):
-                return json_response({"done": shortfall, "partly": True})
-            return json_response({"done": step.text})
-    return json_response({"done": None})
+                return {"done": shortfall, "partly": True}
+            return {"done": step.text}
+    return {"done": None}

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import trio
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.server.common.settings.global_config import WITNESS_NODE
 from everwrite.server.services.inspection.upgrade_status import UpgradeStatus
-from everwrite.server.services.web.bodies import error_response, json_response
-from everwrite.server.services.web.specs import describe
+from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
@@ -24,22 +20,22 @@ CONFIRM_SECONDS: Final = 10.0
 POLL_SECONDS: Final = 0.2
 
 
-def upgrade_routes(node: HttpNode) -> list[Route]:
-    """The routes of /v1/upgrade."""
+def upgrade_routes(routes: Routes, node: HttpNode) -> None:
+    """Add the routes of /v1/upgrade."""
 
-    @describe(response=UpgradeStatus)
-    async def show(_request: Request) -> Response:
+    @routes.add("GET /v1/upgrade", response=UpgradeStatus)
+    async def show() -> object:
         """Get the cluster version, and the release of each node."""
-        return json_response(msgspec.to_builtins(await node.inspector.upgrade()))
+        return await node.inspector.upgrade()
 
-    @describe(response=UpgradeStatus)
-    async def finalize(_request: Request) -> Response:
+    @routes.add("POST /v1/upgrade/finalize", response=UpgradeStatus)
+    async def finalize() -> object:
         """Finalize an upgrade, after which no node can return to the previous release."""
         status = await node.inspector.upgrade()
         if status.obstacles:
             return error_response(409, "upgrade_refused", f"nothing was changed: {'; '.join(status.obstacles)}")
         if status.finalized:
-            return json_response(msgspec.to_builtins(status))
+            return status
         node.finalize_upgrade()
         with trio.move_on_after(CONFIRM_SECONDS):
             while _unconfirmed(status := await node.inspector.upgrade()):  # noqa: ASYNC110
@@ -50,9 +46,7 @@ def upgrade_routes(node: HttpNode) -> list[Route]:
                 "A node adopts the version when it reconnects: see `everwrite status`"
             )
             return error_response(503, "unavailable", message)
-        return json_response(msgspec.to_builtins(status))
-
-    return [Route("/v1/upgrade", show), Route("/v1/upgrade/finalize", finalize, methods=["POST"])]
+        return status
 
 
 def _unconfirmed(status: UpgradeStatus) -> list[str]:
