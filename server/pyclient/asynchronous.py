@@ -14,11 +14,10 @@ import anyio.abc
 from anyio.streams.tls import TLSStream
 
 from everwrite.client.addresses import Address
-from everwrite.client.async_locks import AsyncLock
 from everwrite.client.calls import BaseClient, BaseSession, Calls, KeyScan
 from everwrite.client.commands import Command, Options
+from everwrite.client.locks import BaseLock
 from everwrite.client.modes import Awaited
-from everwrite.client.operations import Counter, Map, Set
 from everwrite.client.pipeline import Recorder
 from everwrite.client.pool import RECEIVE_BYTES
 from everwrite.client.request import Lost, Open, Talk, Unconnected
@@ -30,7 +29,7 @@ from everwrite.util.tls import tls_failure
 if TYPE_CHECKING:
     from everwrite.feed.consumer import AsyncChangeFeed
 
-__all__ = ["AsyncClient", "AsyncCounter", "AsyncMap", "AsyncPipeline", "AsyncSession", "AsyncSet"]
+__all__ = ["AsyncClient", "AsyncLock", "AsyncPipeline", "AsyncSession"]
 
 T = TypeVar("T")
 
@@ -156,18 +155,6 @@ class _Calls(Calls[Awaited]):
 
     _awaited = True
 
-    def counter(self, key: bytes) -> AsyncCounter:
-        """The counter at `key`; it exists from its first increment on."""
-        return AsyncCounter(self, key)
-
-    def set(self, key: bytes) -> AsyncSet:
-        """The set at `key`; it exists while it has elements."""
-        return AsyncSet(self, key)
-
-    def map(self, key: bytes) -> AsyncMap:
-        """The map at `key`; it exists while it has fields."""
-        return AsyncMap(self, key)
-
     def pipeline(self) -> AsyncPipeline:
         """Commands to send together; see `AsyncPipeline.run`."""
         return AsyncPipeline(self)
@@ -210,7 +197,7 @@ class AsyncClient(_Calls, BaseClient[Awaited]):
 
     def lock(self, key: bytes, *, ttl: Duration, wait: Duration | None = None) -> AsyncLock:
         """As `Client.lock`; to be entered with `async with`."""
-        return AsyncLock(self, key, ttl, wait)
+        return AsyncLock(self._send, key, ttl, wait)
 
     async def watch(
         self,
@@ -252,22 +239,21 @@ class AsyncSession(_Calls, BaseSession[Awaited]):
     """
 
 
-class AsyncCounter(Counter[Awaited]):
-    """A counter on a server. Made by `AsyncClient.counter`."""
+class AsyncLock(BaseLock[Awaited]):
+    """A `Lock` of an `AsyncClient`: its methods are to be awaited, and it is entered with `async with`."""
 
     _awaited = True
 
+    async def __aenter__(self) -> Self:
+        await self._enter()
+        return self
 
-class AsyncSet(Set[Awaited]):
-    """An add-wins set on a server. Made by `AsyncClient.set`."""
+    async def __aexit__(self, *error: object) -> None:
+        with anyio.CancelScope(shield=True):
+            await self._exit()
 
-    _awaited = True
-
-
-class AsyncMap(Map[Awaited]):
-    """A map on a server. Made by `AsyncClient.map`."""
-
-    _awaited = True
+    async def _sleep(self, seconds: float) -> None:
+        await anyio.sleep(seconds)
 
 
 class AsyncPipeline(Recorder):

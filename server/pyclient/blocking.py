@@ -16,7 +16,6 @@ from everwrite.client.calls import BaseClient, BaseSession, Calls, KeyScan
 from everwrite.client.commands import Command, Options
 from everwrite.client.locks import Lock
 from everwrite.client.modes import Blocking, complete
-from everwrite.client.operations import Counter, Map, Set
 from everwrite.client.pipeline import Recorder
 from everwrite.client.pool import RECEIVE_BYTES
 from everwrite.client.request import Lost, Open, Talk, Unconnected
@@ -27,7 +26,7 @@ from everwrite.util.tls import tls_failure
 if TYPE_CHECKING:
     from everwrite.feed.consumer import ChangeFeed
 
-__all__ = ["Client", "CounterClient", "MapClient", "Pipeline", "Session", "SetClient"]
+__all__ = ["Client", "Pipeline", "Session"]
 
 T = TypeVar("T")
 
@@ -122,18 +121,6 @@ class _Transport:
 class _Calls(Calls[Blocking]):
     """The calls whose return types are specific to the blocking client."""
 
-    def counter(self, key: bytes) -> CounterClient:
-        """The counter at `key`; it exists from its first increment on."""
-        return CounterClient(self, key)
-
-    def set(self, key: bytes) -> SetClient:
-        """The set at `key`; it exists while it has elements."""
-        return SetClient(self, key)
-
-    def map(self, key: bytes) -> MapClient:
-        """The map at `key`; it exists while it has fields."""
-        return MapClient(self, key)
-
     def pipeline(self) -> Pipeline:
         """Commands to send together; see `Pipeline.run`."""
         return Pipeline(self)
@@ -201,7 +188,7 @@ class Client(_Calls, BaseClient[Blocking]):
 
         `wait`: how many seconds `with` waits for it (None: for ever), before it raises TimeoutError.
         """
-        return Lock(self, key, ttl, wait)
+        return Lock(self._send, key, ttl, wait)
 
     def watch(
         self,
@@ -252,18 +239,6 @@ class Session(_Calls, BaseSession[Blocking]):
     ...     client.session(session.token).get(b"seat")
     b'14C'
     """
-
-
-class CounterClient(Counter[Blocking]):
-    """A counter on a server. Made by `Client.counter`."""
-
-
-class SetClient(Set[Blocking]):
-    """An add-wins set on a server. Made by `Client.set`."""
-
-
-class MapClient(Map[Blocking]):
-    """A map on a server. Made by `Client.map`."""
 
 
 class Pipeline(Recorder):

@@ -8,8 +8,8 @@ from ssl import SSLContext
 from typing import Any, ClassVar, TypeVar, Unpack
 
 from everwrite.client import commands
-from everwrite.client.addresses import Address
-from everwrite.client.commands import Command, Options
+from everwrite.client.addresses import Address, parse_database, parse_target
+from everwrite.client.commands import Command, Options, level_of
 from everwrite.client.forks import PerProcess
 from everwrite.client.modes import Mode, operation, procedure
 from everwrite.client.operations import Operations
@@ -17,7 +17,18 @@ from everwrite.client.pipeline import Recorder, checked
 from everwrite.client.pool import Pool, Transport
 from everwrite.client.request import Answer
 from everwrite.client.session import SessionState
-from everwrite.client.settings import SCAN_PAGE, Addresses, Regions, Settings
+from everwrite.client.settings import (
+    CONNECT_SECONDS,
+    SCAN_PAGE,
+    TIMEOUT_SECONDS,
+    Addresses,
+    Regions,
+    Settings,
+    count_option,
+    seconds_option,
+)
+from everwrite.client.tls import FILE_OPTIONS, Tls
+from everwrite.errors import ConfigError
 from everwrite.util.quantities import Duration
 from everwrite.util.tls import File
 
@@ -108,25 +119,32 @@ class BaseClient(Calls[Mode]):
         ssl_certfile: File | None = None,
         ssl_keyfile: File | None = None,
     ) -> None:
-        self._settings = Settings.make(
-            addresses,
-            regions=regions,
-            home=home,
-            timeout=timeout,
-            connect_timeout=connect_timeout,
-            connections_max=connections_max,
-            consistency=consistency,
-            request_ids=request_ids,
+        # Arguments go before the URL's options, which go before the defaults.
+        target = parse_target(addresses, regions, home)
+        told = dict(target.options or {})
+        self._settings = Settings(
+            target=target,
             learn_nodes=learn_nodes,
-            username=username,
-            password=password,
-            name=name,
-            database=database,
-            ssl=ssl,
-            ssl_ca_certs=ssl_ca_certs,
-            ssl_certfile=ssl_certfile,
-            ssl_keyfile=ssl_keyfile,
+            name=name or told.pop("name", None),
+            username=target.username if username is None else username,
+            password=target.password if password is None else password,
+            timeout=seconds_option("timeout", timeout, told.pop("timeout", None), TIMEOUT_SECONDS),
+            connect_timeout=seconds_option(
+                "connect_timeout", connect_timeout, told.pop("connect_timeout", None), CONNECT_SECONDS
+            ),
+            connections_max=count_option("connections_max", connections_max, told.pop("connections_max", None)),
+            consistency=level_of(consistency or told.pop("consistency", None)),
+            request_ids=request_ids,
+            database=target.database if database is None else parse_database(database),
+            tls=Tls.make(ssl, (ssl_ca_certs, ssl_certfile, ssl_keyfile), told, required=target.tls),
         )
+        told.pop("name", None)
+        told.pop("consistency", None)
+        if told:
+            raise ConfigError(
+                f"URL option {next(iter(told))!r}: the options are timeout, connect_timeout, connections_max, "
+                f"consistency and name, and for TLS {', '.join(FILE_OPTIONS)}"
+            )
         self._pools = PerProcess(Pool(self._settings, self._transport))
 
     def __getstate__(self) -> tuple[Settings, bool]:

@@ -46,6 +46,18 @@ class Operations(Modal[Mode]):
     resolve = operation(commands.resolve)
     quota = operation(commands.quota)
 
+    def counter(self, key: bytes) -> Counter[Mode]:
+        """The counter at `key`; it exists from its first increment on."""
+        return Counter(self, key)
+
+    def set(self, key: bytes) -> Set[Mode]:
+        """The set at `key`; it exists while it has elements."""
+        return Set(self, key)
+
+    def map(self, key: bytes) -> Map[Mode]:
+        """The map at `key`; it exists while it has fields."""
+        return Map(self, key)
+
     def sequence(self, key: bytes) -> SequenceView[Mode]:
         """The list at `key`; it exists while it has items."""
         return SequenceView(self, key)

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from everwrite.client.commands import Command
 from everwrite.client.modes import Recorded
-from everwrite.client.operations import Counter, Map, Operations, Set, View
+from everwrite.client.operations import Operations
 
 __all__ = ["Later", "Recorder", "checked"]
 
@@ -64,36 +64,6 @@ class Recorder(Operations[Recorded]):
 
     def _call(self, command: Command[T]) -> Later[T]:
         return self.record(command)
-
-    def counter(self, key: bytes) -> CounterRecorder:
-        """The counter at `key`."""
-        return CounterRecorder(self, key)
-
-    def set(self, key: bytes) -> SetRecorder:
-        """The set at `key`."""
-        return SetRecorder(self, key)
-
-    def map(self, key: bytes) -> MapRecorder:
-        """The map at `key`."""
-        return MapRecorder(self, key)
-
-
-class _KeyRecorder(View[Recorded]):
-    def __init__(self, pipeline: Recorder, key: bytes) -> None:
-        super().__init__(pipeline, key)
-        self.pipeline = pipeline
-
-
-class CounterRecorder(_KeyRecorder, Counter[Recorded]):
-    """A counter in a pipeline."""
-
-
-class SetRecorder(_KeyRecorder, Set[Recorded]):
-    """A set in a pipeline."""
-
-
-class MapRecorder(_KeyRecorder, Map[Recorded]):
-    """A map in a pipeline."""
 
 
 def checked(results: list[Any]) -> list[Any]:

@@ -1,4 +1,4 @@
-"""What both clients are made with: checked once, in one place."""
+"""The settings of both clients, their defaults, and their parsing."""
 
 from __future__ import annotations
 
@@ -8,19 +8,17 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from ssl import SSLContext
 
-from everwrite.client.addresses import Address, Target, parse_database, parse_target
+from everwrite.client.addresses import Address, Target
 from everwrite.client.commands import Options, level_of
 from everwrite.client.request import Requests
 from everwrite.client.router import Router
-from everwrite.client.tls import FILE_OPTIONS, Tls
+from everwrite.client.tls import Tls
 from everwrite.client.wire import Identity
 from everwrite.errors import ClosedError, ConfigError, DeadlineError, Outcome
 from everwrite.util.quantities import Duration, plural, to_seconds
-from everwrite.util.tls import File
 
-__all__ = ["SCAN_PAGE", "Settings", "all_in_use", "closed_error"]
+__all__ = ["SCAN_PAGE", "Settings", "all_in_use", "closed_error", "count_option", "seconds_option"]
 
 Addresses = str | Iterable[str | Address]
 Regions = Mapping[str, Sequence[str | Address]]
@@ -48,56 +46,6 @@ class Settings:
     database: int = 0
     tls: Tls | None = None
 
-    @classmethod
-    def make(
-        cls,
-        addresses: Addresses | None,
-        *,
-        regions: Regions | None,
-        home: str | None,
-        timeout: Duration | None,
-        connect_timeout: Duration | None,
-        connections_max: int | None,
-        consistency: str | None,
-        request_ids: bool = True,
-        learn_nodes: bool = True,
-        username: str | None,
-        password: str | bytes | None,
-        name: str | None,
-        database: int | None = None,
-        ssl: bool | SSLContext | None = None,
-        ssl_ca_certs: File | None = None,
-        ssl_certfile: File | None = None,
-        ssl_keyfile: File | None = None,
-    ) -> Settings:
-        """Put settings together: arguments go before the URL's, which go before the defaults. Raises ConfigError."""
-        target = parse_target(addresses, regions, home)
-        told = dict(target.options or {})
-        made = cls(
-            target=target,
-            learn_nodes=learn_nodes,
-            name=name or told.pop("name", None),
-            username=target.username if username is None else username,
-            password=target.password if password is None else password,
-            timeout=_seconds("timeout", timeout, told.pop("timeout", None), TIMEOUT_SECONDS),
-            connect_timeout=_seconds(
-                "connect_timeout", connect_timeout, told.pop("connect_timeout", None), CONNECT_SECONDS
-            ),
-            connections_max=_count("connections_max", connections_max, told.pop("connections_max", None)),
-            consistency=level_of(consistency or told.pop("consistency", None)),
-            request_ids=request_ids,
-            database=target.database if database is None else parse_database(database),
-            tls=Tls.make(ssl, (ssl_ca_certs, ssl_certfile, ssl_keyfile), told, required=target.tls),
-        )
-        told.pop("name", None)
-        told.pop("consistency", None)
-        if told:
-            raise ConfigError(
-                f"URL option {next(iter(told))!r}: the options are timeout, connect_timeout, connections_max, "
-                f"consistency and name, and for TLS {', '.join(FILE_OPTIONS)}"
-            )
-        return made
-
     def requests(self, now: Callable[[], float]) -> Requests:
         """New routing state for the requests of one client in this process."""
         router = Router(
@@ -111,7 +59,7 @@ class Settings:
         """Timeout in seconds and level of one call. Raises ConfigError."""
         timeout = options.get("timeout")
         level = options.get("consistency")
-        seconds = self.timeout if timeout is None else _seconds("timeout", timeout, None, self.timeout)
+        seconds = self.timeout if timeout is None else seconds_option("timeout", timeout, None, self.timeout)
         return seconds, self.consistency if level is None else level_of(level)
 
 
@@ -130,7 +78,8 @@ def closed_error() -> ClosedError:
     return ClosedError("the client is closed: make another")
 
 
-def _seconds(what: str, given: Duration | None, told: str | None, default: float) -> float:
+def seconds_option(what: str, given: Duration | None, told: str | None, default: float) -> float:
+    """A duration that is `given` as an argument, or else `told` by the URL. Raises ConfigError."""
     value: Duration = default if given is None and told is None else (told or "") if given is None else given
     seconds = math.nan
     with suppress(TypeError, ValueError):
@@ -143,7 +92,8 @@ def _seconds(what: str, given: Duration | None, told: str | None, default: float
     return seconds
 
 
-def _count(what: str, given: int | None, told: str | None) -> int:
+def count_option(what: str, given: int | None, told: str | None) -> int:
+    """As `seconds_option`, for a number of connections."""
     value: int | str = CONNECTIONS_MAX if given is None and told is None else (told or "") if given is None else given
     try:
         count = int(value)

@@ -19,7 +19,7 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 import everwrite
-from everwrite.client import asynchronous, blocking, pipeline
+from everwrite.client import asynchronous, blocking
 from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.errors import (
     ClosedError,
@@ -461,13 +461,8 @@ def public(of: type) -> dict[str, list[str]]:
     ("one", "other"),
     [
         (blocking.Client, asynchronous.AsyncClient),
-        (blocking.CounterClient, asynchronous.AsyncCounter),
-        (blocking.SetClient, asynchronous.AsyncSet),
-        (blocking.MapClient, asynchronous.AsyncMap),
         (blocking.Pipeline, asynchronous.AsyncPipeline),
-        (blocking.CounterClient, pipeline.CounterRecorder),
-        (blocking.SetClient, pipeline.SetRecorder),
-        (blocking.MapClient, pipeline.MapRecorder),
+        (blocking.Lock, asynchronous.AsyncLock),
     ],
 )
 def test_both_clients_and_pipelines_have_the_same_methods(one: type, other: type) -> None:

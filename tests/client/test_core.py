@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.client.addresses import Address, parse_address, parse_target
+from everwrite.client.blocking import Client
 from everwrite.client.commands import Command, Safety, execute, level_of, safety_of
 from everwrite.client.replies import ErrorReply, error_of
 from everwrite.client.request import (
@@ -29,7 +30,6 @@ from everwrite.client.request import (
 )
 from everwrite.client.router import BACKOFF, Router
 from everwrite.client.session import SessionState
-from everwrite.client.settings import Settings
 from everwrite.client.wire import Identity, Wire
 from everwrite.errors import (
     AuthenticationError,
@@ -603,12 +603,9 @@ def test_urls_are_read_and_arguments_go_first() -> None:
     target = parse_target("everwrite://ada:s%40crt@h1,h2:7?timeout=2", None, None)
     assert target.regions == {"": (Address("h1"), Address("h2", 7))}
     assert (target.username, target.password) == ("ada", "s@crt")
-    given: dict[str, Any] = dict.fromkeys(
-        ["regions", "home", "timeout", "connect_timeout", "connections_max", "consistency", "username", "password"]
-    )
-    made = Settings.make("everwrite://h1?timeout=2&consistency=local_quorum", name=None, **given)
+    made = Client("everwrite://h1?timeout=2&consistency=local_quorum")._settings
     assert (made.timeout, made.consistency) == (2.0, "LOCAL_QUORUM")
-    made = Settings.make("everwrite://h1?timeout=2", name=None, **given | {"timeout": 3})
+    made = Client("everwrite://h1?timeout=2", timeout=3)._settings
     assert made.timeout == 3.0
 
 
@@ -633,14 +630,8 @@ def test_urls_are_read_and_arguments_go_first() -> None:
     ],
 )
 def test_bad_settings_are_refused(arguments: dict[str, Any]) -> None:
-    given: dict[str, Any] = dict.fromkeys(
-        [
-            *("addresses", "regions", "home", "timeout", "connect_timeout", "connections_max"),
-            *("consistency", "username", "password", "name"),
-        ]
-    )
     with pytest.raises(ConfigError):
-        Settings.make(**given | arguments)
+        Client(**arguments)
 
 
 def test_levels_are_spelled_freely() -> None:

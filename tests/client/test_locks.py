@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
-from everwrite.client.locks import Holder, Steps
-from everwrite.errors import EverwriteError, LockLostError, Outcome, ReadTimeout, WriteTimeout
+from everwrite.client import locks
+from everwrite.client.commands import Command
+from everwrite.client.locks import Lock
+from everwrite.errors import LockLostError, Outcome, ReadTimeout, WriteTimeout
 
 
 class Register:
@@ -17,27 +19,15 @@ class Register:
     def __init__(self, losses: Iterator[str]) -> None:
         self.value: bytes | None = None
         self.losses = losses
-        self.asked = 0
 
-    def run(self, steps: Steps) -> Any:
-        """What becomes of these steps."""
-        result: Any = None
-        failure: EverwriteError | None = None
-        while True:
-            try:
-                step = steps.send(result) if failure is None else steps.throw(failure)
-            except StopIteration as end:
-                return end.value
-            result = failure = None
-            if not isinstance(step, float):
-                self.asked += 1
-                fate = next(self.losses, "")
-                reply = None if fate == "refused" else self.answer(*step.args)
-                if fate:
-                    failure = (ReadTimeout if fate == "refused" else WriteTimeout)(fate, received=0, required=2)
-                    failure.outcome = Outcome.NOT_APPLIED if fate == "refused" else Outcome.UNKNOWN
-                else:
-                    result = step.read(reply)
+    async def send(self, command: Command[Any]) -> Any:
+        fate = next(self.losses, "")
+        reply = None if fate == "refused" else self.answer(*command.args)
+        if fate:
+            failure = (ReadTimeout if fate == "refused" else WriteTimeout)(fate, received=0, required=2)
+            failure.outcome = Outcome.NOT_APPLIED if fate == "refused" else Outcome.UNKNOWN
+            raise failure
+        return command.read(reply)
 
     def answer(self, name: str, key: bytes, *rest: Any) -> Any:
         found = self.value
@@ -56,24 +46,27 @@ class Register:
 @pytest.mark.parametrize(
     "losses", [["lost"], ["lost", "refused"], ["refused"], ["refused", "lost", "refused", "refused"]]
 )
-def test_whoever_has_the_lock_knows_it(losses: list[str]) -> None:
-    register, holder = Register(iter(losses)), Holder(b"k", 60.0)
-    assert register.run(holder.take(5.0))
-    assert register.value == holder.owner
+def test_whoever_has_the_lock_knows_it(losses: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "POLL_SECONDS", 0.0)
+    register = Register(iter(losses))
+    lock = Lock(register.send, b"k", 60.0)
+    assert lock.acquire(5.0)
+    assert register.value == lock._owner
     register.losses = iter(["lost", "refused", "refused"])
-    assert register.run(holder.keep())
+    lock.extend()
     register.losses = iter(["lost", "refused"])
-    assert register.run(holder.let_go())
+    lock.release()
     assert register.value is None
     with pytest.raises(LockLostError):
-        register.run(holder.let_go())
+        lock.release()
 
 
 def test_each_time_it_is_taken_by_another_name() -> None:
-    register, holder = Register(iter([])), Holder(b"k", 60.0)
-    assert register.run(holder.take(0.0))
-    first = holder.owner
-    assert register.run(holder.let_go())
-    assert register.run(holder.take(0.0))
-    assert holder.owner != first
-    assert not register.run(Holder(b"k", 60.0).take(0.0))
+    register = Register(iter([]))
+    lock = Lock(register.send, b"k", 60.0)
+    assert lock.acquire(0.0)
+    first = register.value
+    lock.release()
+    assert lock.acquire(0.0)
+    assert register.value not in (first, None)
+    assert not Lock(register.send, b"k", 60.0).acquire(0.0)
