@@ -10,6 +10,7 @@ from __future__ import annotations
 import platform
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import CollectorRegistry
@@ -42,23 +43,21 @@ class Family:
     help: str
     labels: tuple[str, ...] = ()
 
-    def metric(self) -> Metric:
-        """An empty metric to add samples to."""
-        return Metric(self.name, self.help, self.kind)
-
     @property
     def sample(self) -> str:
         """The name that the samples have."""
         return f"{self.name}_total" if self.kind == "counter" else self.name
 
 
-def _gauge(name: str, text: str, *labels: str) -> Family:
-    return Family(f"everwrite_{name}", "gauge", text, labels)
+FAMILIES: Final[list[Family]] = []
 
 
-def _counter(name: str, text: str, *labels: str) -> Family:
-    return Family(f"everwrite_{name}", "counter", text, labels)
+def _declare(kind: str, name: str, text: str, *labels: str) -> Family:
+    FAMILIES.append(family := Family(f"everwrite_{name}", kind, text, labels))
+    return family
 
+
+_gauge, _counter = partial(_declare, "gauge"), partial(_declare, "counter")
 
 _PEER = ("region", "node")
 
@@ -67,11 +66,8 @@ BUILD = _gauge(
 )
 UPTIME = _gauge("uptime_seconds", "Seconds since the node started.")
 COMMANDS = _counter("commands", "Redis commands executed, by command.", "command")
-LATENCY = Family(
-    "everwrite_command_duration_seconds",
-    "histogram",
-    "Time from a command's arrival to its reply, by command family.",
-    ("family",),
+LATENCY = _declare(
+    "histogram", "command_duration_seconds", "Time from a command's arrival to its reply, by command family.", "family"
 )
 CONFLICTS = _counter(
     "conflicts_resolved",
@@ -445,40 +441,6 @@ PEER: Final[Mapping[str, Family]] = {
     "received_pulls": _counter("replication_pulls", "Whole keys fetched from the peer.", *_PEER),
 }
 
-FAMILIES: Final[tuple[Family, ...]] = (
-    BUILD,
-    UPTIME,
-    COMMANDS,
-    LATENCY,
-    REPLIES,
-    ERRORS,
-    PROBLEM,
-    LOG_SECONDS_LEFT,
-    *VITALS.values(),
-    *SEARCH.values(),
-    *FRONTEND.values(),
-    *CACHE.values(),
-    HOT_RATIO,
-    FORWARDED,
-    HOME_WRITES,
-    HOME_ROUND_TRIPS,
-    HOME_SECONDS,
-    REGION_STATE,
-    REGION_CHANGES,
-    REGION_MISSED,
-    *HTTP.values(),
-    RESPONSES,
-    REFUSALS,
-    *STORE.values(),
-    CONFLICTS,
-    CONFLICTS_KEPT,
-    *REPLICATION.values(),
-    REQUIRED,
-    *LEADERSHIP.values(),
-    *PEER.values(),
-    PEER_ERRORS,
-)
-
 
 def render(node: HttpNode) -> bytes:
     """The answer to a scrape, of the type `CONTENT_TYPE`."""
@@ -495,7 +457,9 @@ class _NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         status = self.node.status()
-        yield from _node(status)
+        build = software_version(), platform.python_version(), status["region"], status["node"]
+        yield from _labelled(BUILD, [(build, 1)])
+        yield from _plain({"uptime_seconds": UPTIME}, status)
         yield from _frontend(self.node.frontend)
         yield from _monitor(self.node.monitor)
         yield from _plain(SEARCH, self.node.search.statistics())
@@ -520,19 +484,6 @@ class _NodeCollector(Collector):
         yield from _region(status["replication"])
         yield from _plain(LEADERSHIP, self.node.ring.leadership().statistics())
         yield from _peers(status["peers"])
-
-
-def _node(status: Mapping[str, Any]) -> Iterator[Metric]:
-    build = BUILD.metric()
-    labels = {
-        "version": software_version(),
-        "python": platform.python_version(),
-        "region": status["region"],
-        "node": status["node"],
-    }
-    build.add_sample(BUILD.sample, labels, 1)
-    yield build
-    yield from _plain({"uptime_seconds": UPTIME}, status)
 
 
 def _frontend(frontend: Frontend) -> Iterator[Metric]:
@@ -603,7 +554,7 @@ def _plain(families: Mapping[str, Family], figures: Mapping[str, Any]) -> Iterat
 
 
 def _labelled(family: Family, samples: Iterable[tuple[tuple[str, ...], float]]) -> Iterator[Metric]:
-    metric = family.metric()
+    metric = Metric(family.name, family.help, family.kind)
     for labels, value in samples:
         metric.add_sample(family.sample, dict(zip(family.labels, labels, strict=True)), float(value))
     yield metric
