@@ -6,7 +6,6 @@ A page marks such a part with `<!-- generated: NAME -->` and `<!-- end -->`. `BL
 from __future__ import annotations
 
 import inspect
-import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,6 +30,7 @@ from everwrite.server.services.web.metrics import FAMILIES
 from everwrite.server.services.web.openapi import endpoints
 from everwrite.server.tools.cmdline.cli import cli
 from everwrite.server.tools.cmdline.support.login import login_options
+from everwrite.server.tools.deployment.monitoring import alert_rules
 
 BLOCK = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 GROUP_TITLES = {
@@ -232,29 +232,6 @@ def problems() -> str:
 def lag_causes() -> str:
     """The causes of replication lag that the status tells apart."""
     return table(["Cause", "Next step"], ([name, placeholders(advice)] for name, (_, advice) in CAUSES.items()))
-
-
-def alert_rules() -> str:
-    """The file of Prometheus rules."""
-    lines = [
-        "# Prometheus alert rules, which docs/reference.py generates from the problems of `everwrite status`.",
-        '# Use one job per cluster, with a name that starts with "everwrite".',
-        *("groups:", "  - name: everwrite", "    rules:"),
-    ]
-    for problem in PROBLEMS:
-        for alert in problem.alerts:
-            expression = alert.expression or f'everwrite_problem{{problem="{problem.name}"}} == 1'
-            summary = alert.summary or f"{{{{ $labels.instance }}}} reports: {problem.when}."
-            lines += [
-                f"      - alert: Everwrite{alert.name}",
-                f"        expr: '{expression}'",
-                *[f"        for: {alert.duration}"] * bool(alert.duration),
-                f"        labels: {{severity: {problem.severity}}}",
-                "        annotations:",
-                f"          summary: {json.dumps(summary)}",
-                f'          description: "everwrite status gives the cause and the next step (problem {problem.name})"',
-            ]
-    return "\n".join(lines) + "\n"
 
 
 def help_records(options: Iterable[click.Parameter], context: click.Context) -> list[tuple[str, str]]:

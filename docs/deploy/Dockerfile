@@ -6,8 +6,6 @@ COPY LICENSE README.md pyproject.toml setup.py ./
 COPY engine engine
 COPY server server
 COPY wheels wheels
-# The package links to it.
-COPY docs/deploy/alerts.yml docs/deploy/
 RUN python3 -m venv /opt/everwrite && /opt/everwrite/bin/pip install --no-cache-dir '.[kafka,s3,geoip,chinese]'
 
 FROM python:3.14-slim-bookworm

@@ -1,4 +1,4 @@
-# Prometheus alert rules, which docs/reference.py generates from the problems of `everwrite status`.
+# Prometheus alert rules, generated from the problems of `everwrite status`.
 # Use one job per cluster, with a name that starts with "everwrite".
 groups:
   - name: everwrite

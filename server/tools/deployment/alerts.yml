@@ -1,1 +1,0 @@
-../../../docs/deploy/alerts.yml
