@@ -12,6 +12,7 @@ import click
 
 from everwrite.errors import ConfigError, DeadlineError, UnreachableError
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS, rank
+from everwrite.server.tools.cmdline.serve import show
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, Seconds, echo_line, output_option, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
@@ -71,6 +72,7 @@ def config() -> None:
 
 config.add_command(exabgp)
 config.add_command(haproxy)
+config.add_command(show)
 
 
 @config.command()

@@ -108,6 +108,7 @@ def test_a_node_imports_no_client_and_no_other_command() -> None:
     unused = {"httpx2", "everwrite.client.blocking", "everwrite.server.tools.cmdline.data"}
     program = (
         "import sys, everwrite.server.tools.cmdline.cli, everwrite.server.runtime.node\n"
+        "everwrite.server.tools.cmdline.cli.cli.commands['serve']\n"
         f"assert not (loaded := {unused} & set(sys.modules)), loaded\n"
         "assert everwrite.Client is sys.modules['everwrite.client.blocking'].Client\n"
         "assert not hasattr(everwrite.client, 'missing')"
