@@ -1,8 +1,10 @@
-"""Escaping of text for terminals and logs."""
+"""Text for terminals and logs: escaping, and aligned tables."""
 
 from __future__ import annotations
 
-__all__ = ["escape", "escape_lines"]
+from collections.abc import Sequence
+
+__all__ = ["columns", "escape", "escape_lines"]
 
 
 def escape(text: str | bytes) -> str:
@@ -24,3 +26,12 @@ def escape(text: str | bytes) -> str:
 def escape_lines(text: str) -> str:
     """Like `escape`, but keep line feeds: for reports and tracebacks."""
     return "\n".join(map(escape, text.split("\n")))
+
+
+def columns(rows: Sequence[Sequence[str]]) -> str:
+    """Rows of cells as aligned text, with control characters escaped."""
+    rows = [[escape(cell) for cell in row] for row in rows]
+    widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
+    return "\n".join(
+        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows
+    )

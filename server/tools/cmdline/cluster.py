@@ -18,6 +18,7 @@ from everwrite.server.tools.cmdline.ring import SPARES_NOTE, traffic_lines
 from everwrite.server.tools.cmdline.support.login import login_options
 from everwrite.server.tools.cmdline.support.node_api import NodeAddress, call_node
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.util.terminal import columns
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.bundles import Bundle
@@ -235,7 +236,6 @@ def _replace_text(file: Path, text: str) -> None:
 def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str, plan: Any = None) -> None:
     from everwrite.server.common.settings.ordering import WITHOUT_WITNESS
     from everwrite.server.tools.cmdline.support.profile import PROFILE_FILE, PROFILE_VARIABLE, remember
-    from everwrite.server.tools.labs.view import columns
 
     profile = directory / PROFILE_FILE
     is_in_use = remember(profile)

@@ -22,7 +22,7 @@ from everwrite.server.tools.cmdline.support.plans import (
 from everwrite.server.tools.cmdline.support.unreplicated import show_unreplicated
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import plural
-from everwrite.util.terminal import escape
+from everwrite.util.terminal import columns, escape
 
 __all__ = ["bucket", "conflicts", "why"]
 
@@ -82,8 +82,6 @@ def _set_policy(address: str, prefix: str, given: dict[str, str], output: str, *
 
 
 def _tell_buckets(buckets: Any, output: str) -> None:
-    from everwrite.server.tools.labs.view import columns
-
     if output == "json":
         click.echo(json.dumps(buckets, indent=2))
         return
@@ -151,8 +149,6 @@ def show_conflicts(
     With --expelled and --into, the writes that only the data directories of an expelled region have. It needs no
     running node, and shows each key's value now and with these writes.
     """
-    from everwrite.server.tools.labs.view import columns
-
     if expelled or into or incomplete:
         refuse_options("--expelled", *filters, "unreplicated", "address")
         recover(expelled, into, output, replay=False, incomplete=incomplete)
@@ -258,8 +254,6 @@ def _is_json_path(conflict: Any) -> bool:
 @output_option
 def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, output: str) -> None:
     """Replay a bucket's conflicts under another policy."""
-    from everwrite.server.tools.labs.view import columns
-
     name, _, resolver = policy.partition(":")
     try:
         name = parse_choice(name, ("lww", "siblings", "custom"))

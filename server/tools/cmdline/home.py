@@ -15,6 +15,7 @@ from everwrite.server.tools.cmdline.support.plans import (
     review,
     yes_option,
 )
+from everwrite.util.terminal import columns
 
 __all__ = ["home"]
 
@@ -101,8 +102,6 @@ def clear(prefix: str, address: str, output: str, database: bool, ordered: bool,
 
 
 def _move_ordered(address: str, database: str, body: dict[str, object], output: str) -> None:
-    from everwrite.server.tools.labs.view import columns
-
     if database not in ("all", *map(str, range(DATABASES))):
         raise click.UsageError(f"--ordered takes `all` or a number from 0 to {DATABASES - 1}, not {database!r}")
     body |= {} if database == "all" else {"database": int(database)}
@@ -136,8 +135,6 @@ def _move(
 
 
 def _tell(homes: Any, output: str) -> None:
-    from everwrite.server.tools.labs.view import columns
-
     if output == "json":
         click.echo(json.dumps(homes, indent=2))
         return

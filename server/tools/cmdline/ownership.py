@@ -13,6 +13,7 @@ from everwrite.server.common.planning.ownership_groups import grouped
 from everwrite.server.tools.cmdline.support.node_api import await_order, node_option
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option, shown_time
 from everwrite.server.tools.cmdline.support.unreplicated import instance_name
+from everwrite.util.terminal import columns
 
 __all__ = ["ownership"]
 
@@ -30,8 +31,6 @@ def ownership(address: str, output: str, exact: bool) -> None:
     conflict policy, its size in the node's region, its limit, and the number of keys with writes that were set aside.
     A count that ends in + is a lower bound. Notes below the table show moves, takeovers and resolvers.
     """
-    from everwrite.server.tools.labs.view import columns
-
     errors: list[EverwriteError] = []
 
     def fetch(path: str) -> Any:

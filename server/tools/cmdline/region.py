@@ -22,6 +22,7 @@ from everwrite.server.tools.cmdline.support.plans import (
     yes_option,
 )
 from everwrite.util.quantities import plural
+from everwrite.util.terminal import columns
 
 __all__ = ["region"]
 
@@ -324,8 +325,6 @@ def _prove(address: str) -> Any:
 
 
 def _tell(regions: Any, output: str) -> None:
-    from everwrite.server.tools.labs.view import columns
-
     if output == "json":
         click.echo(json.dumps(regions, indent=2))
         return

@@ -11,7 +11,7 @@ from everwrite.errors import CorruptionError, ServerError
 from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option, poll_task
 from everwrite.server.tools.cmdline.support.options import output_option
 from everwrite.util.quantities import plural
-from everwrite.util.terminal import escape
+from everwrite.util.terminal import columns, escape
 
 __all__ = ["check_undamaged", "repair", "run_repair"]
 
@@ -57,8 +57,6 @@ def run_repair(address: str, *, dry_run: bool, thorough: bool) -> Any:
 
 
 def _text(found: Any) -> str:
-    from everwrite.server.tools.labs.view import columns
-
     rows: list[tuple[str, ...]]
     rows = [("node", "partitions", "keys that differed", "only here", "only there", "taken", "given")]
     notes = [f"repaired {plural(count, 'damaged file')}"] if (count := found.get("repaired_files")) else []

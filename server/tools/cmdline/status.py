@@ -18,6 +18,7 @@ from everwrite.server.services.inspection.problems import OPTIONAL_CHECKS, Occur
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
+from everwrite.util.terminal import columns
 
 __all__ = ["status"]
 
@@ -115,8 +116,6 @@ def _watch(address: str, found: Any, ignored: tuple[str, ...]) -> None:
 
 
 def _show(found: Any) -> None:
-    from everwrite.server.tools.labs.view import columns
-
     nodes = found["nodes"]
     members = {(each["region"], node["node"]): node for each in found.get("members", ()) for node in each["nodes"]}
     regions = [

@@ -10,6 +10,7 @@ import click
 
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.util.terminal import columns
 
 __all__ = ["upgrade"]
 
@@ -49,8 +50,6 @@ def finalize(address: str, output: str, yes: bool) -> None:
 
 
 def _show(found: Any, output: str) -> None:
-    from everwrite.server.tools.labs.view import columns
-
     if output == "json":
         click.echo(json.dumps(found, indent=2))
         return

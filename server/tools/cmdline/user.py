@@ -22,6 +22,7 @@ from everwrite.server.tools.cmdline.support.node_api import (
     redis_address,
 )
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
+from everwrite.util.terminal import columns, escape
 
 __all__ = ["user"]
 
@@ -64,8 +65,6 @@ def list_users(address: str, output: str) -> None:
 
     Passwords that a node has from --password-file or its environment are not stored, and are not counted.
     """
-    from everwrite.server.tools.labs.view import columns
-    from everwrite.util.terminal import escape
 
     [names] = _acl(address, ("USERS",))
     replies = _acl(address, *(("GETUSER", name) for name in names))

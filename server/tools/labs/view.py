@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TextIO
 
@@ -16,7 +16,7 @@ from everwrite.server.tools.labs.control import LabStatus, LinkStatus, NodeStatu
 if TYPE_CHECKING:
     from rich.console import Group
 from everwrite.util.quantities import plural
-from everwrite.util.terminal import escape, escape_lines
+from everwrite.util.terminal import columns, escape, escape_lines
 
 __all__ = [
     "LINK_COLUMNS",
@@ -40,15 +40,6 @@ COLOURS = {
     "ready": "green", "connected": "green", "healthy": "green", "starting": "yellow", "not ready": "yellow",
     "behind": "yellow", "recovering": "yellow", "degraded": "yellow", "unknown": "yellow",
 }  # fmt: skip
-
-
-def columns(rows: Sequence[Sequence[str]]) -> str:
-    """Rows of cells as aligned text, with control characters escaped."""
-    rows = [[escape(cell) for cell in row] for row in rows]
-    widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows
-    )
 
 
 def region_row(region: RegionStatus) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from everwrite.server.tools.cmdline.support.plans import (
 )
 from everwrite.server.tools.cmdline.support.progress import ProgressLine
 from everwrite.util.quantities import plural
+from everwrite.util.terminal import columns
 
 __all__ = ["erase", "erasures"]
 
@@ -95,8 +96,6 @@ def erasures(name: str | None, wait: int, address: str, output: str) -> None:
 
     With an ID, it reports and exits as `everwrite erase` does.
     """
-    from everwrite.server.tools.labs.view import columns
-
     if name is not None:
         _follow(address, name, wait, output)
         return

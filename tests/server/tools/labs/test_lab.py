@@ -37,7 +37,8 @@ from everwrite.server.tools.labs.lab import Lab, LabOptions
 from everwrite.server.tools.labs.plan import REGIONS as ALL_REGIONS
 from everwrite.server.tools.labs.plan import TOPOLOGIES, LabPlan
 from everwrite.server.tools.labs.settings import settings_for
-from everwrite.server.tools.labs.view import PlainView, columns, status_text
+from everwrite.server.tools.labs.view import PlainView, status_text
+from everwrite.util.terminal import columns
 from tests.cluster.processes import LAB_OFFSETS, REGIONS
 from tests.support import ROOT, eventually, eventually_async
 from tests.support.ports import free_base

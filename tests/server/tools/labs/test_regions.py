@@ -9,7 +9,8 @@ import pytest
 
 from everwrite.server.tools.labs.control import LabStatus, RegionStatus
 from everwrite.server.tools.labs.regions import LabRegions
-from everwrite.server.tools.labs.view import PlainView, columns, region_row, status_text
+from everwrite.server.tools.labs.view import PlainView, region_row, status_text
+from everwrite.util.terminal import columns
 
 REGIONS = ("us-east", "eu-west", "apac")
 END = {
