@@ -97,54 +97,50 @@ def lab(
 
 
 def _folder(data: Path | None) -> Path:
-    return data or Path(DEFAULT_LAB)
+    return data or click.get_current_context().obj or Path(DEFAULT_LAB)
 
 
-def _call(ctx: click.Context, data: Path | None, *request: str, timeout_seconds: float = LAB_SECONDS_MAX) -> Answer:
+def _call(data: Path | None, *request: str, timeout_seconds: float = LAB_SECONDS_MAX) -> Answer:
     from everwrite.server.tools.labs.control import call
 
-    return call(_folder(data or ctx.obj), request[0], list(request[1:]), timeout_seconds=timeout_seconds)
+    return call(_folder(data), request[0], list(request[1:]), timeout_seconds=timeout_seconds)
 
 
 @lab.command()
 @click.argument("region")
 @click.argument("other")
 @data_option
-@click.pass_context
-def cut(ctx: click.Context, region: str, other: str, data: Path | None) -> None:
+def cut(region: str, other: str, data: Path | None) -> None:
     """Cut the links between two regions."""
-    click.echo(_call(ctx, data, "cut", region, other).message)
+    click.echo(_call(data, "cut", region, other).message)
 
 
 @lab.command()
 @click.argument("regions", nargs=-1, metavar="[REGION OTHER]")
 @data_option
-@click.pass_context
-def heal(ctx: click.Context, regions: tuple[str, ...], data: Path | None) -> None:
+def heal(regions: tuple[str, ...], data: Path | None) -> None:
     """Heal the links between two regions, or all links."""
     if len(regions) not in (0, 2):
         raise click.UsageError("name two regions, or none to heal all links")
-    click.echo(_call(ctx, data, "heal", *regions).message)
+    click.echo(_call(data, "heal", *regions).message)
 
 
 @lab.command()
 @click.argument("node", metavar="REGION[/NODE]")
 @data_option
-@click.pass_context
-def kill(ctx: click.Context, node: str, data: Path | None) -> None:
+def kill(node: str, data: Path | None) -> None:
     """Kill a region, or one of its nodes.
 
     Sends SIGKILL. Nodes are numbered from 0.
     """
-    click.echo(_call(ctx, data, "kill", node).message)
+    click.echo(_call(data, "kill", node).message)
 
 
 @lab.command()
 @click.argument("node", metavar="REGION[/NODE]")
 @click.option("--no-scrub", is_flag=True, help="Leave the damage for a read or the background scrub to find.")
 @data_option
-@click.pass_context
-def corrupt(ctx: click.Context, node: str, no_scrub: bool, data: Path | None) -> None:
+def corrupt(node: str, no_scrub: bool, data: Path | None) -> None:
     """Flip a bit on a node's disk, and watch the repair.
 
     The node first writes its data to a table file and deletes its log, so that it needs another replica. Nodes are
@@ -154,10 +150,10 @@ def corrupt(ctx: click.Context, node: str, no_scrub: bool, data: Path | None) ->
     from everwrite.server.tools.cmdline.repair import check_undamaged, run_repair
     from everwrite.server.tools.labs.corruption import find_node, flip_table_bit
 
-    status = _call(ctx, data, "status").status
+    status = _call(data, "status").status
     assert status is not None
     target = find_node(status, node)
-    folder = _folder(data or ctx.obj) / target.node
+    folder = _folder(data) / target.node
     with Client(regions={target.region: [f"127.0.0.1:{target.redis_port}"]}, timeout=LAB_START_SECONDS_MAX) as client:
         client.execute("EW.COMPACT", "TRUNCATE")
     with (folder / "node.log").open(errors="replace") as log:
@@ -175,20 +171,18 @@ def corrupt(ctx: click.Context, node: str, no_scrub: bool, data: Path | None) ->
 @lab.command()
 @click.argument("node", metavar="REGION[/NODE]")
 @data_option
-@click.pass_context
-def start(ctx: click.Context, node: str, data: Path | None) -> None:
+def start(node: str, data: Path | None) -> None:
     """Start a region, or one of its nodes.
 
     Waits until the nodes are ready.
     """
-    click.echo(_call(ctx, data, "start", node, timeout_seconds=LAB_START_SECONDS_MAX).message)
+    click.echo(_call(data, "start", node, timeout_seconds=LAB_START_SECONDS_MAX).message)
 
 
 @lab.command()
 @click.argument("region", required=False)
 @data_option
-@click.pass_context
-def failover(ctx: click.Context, region: str | None, data: Path | None) -> None:
+def failover(region: str | None, data: Path | None) -> None:
     """Demonstrate a failover under load.
 
     Kills a region while clients write, restarts it, and reports what the clients observed.
@@ -197,16 +191,15 @@ def failover(ctx: click.Context, region: str | None, data: Path | None) -> None:
 
     from everwrite.server.tools.labs.failover import play
 
-    trio.run(play, _folder(data or ctx.obj), region)
+    trio.run(play, _folder(data), region)
 
 
 @lab.command()
 @data_option
 @output_option
-@click.pass_context
-def status(ctx: click.Context, data: Path | None, output: str) -> None:
+def status(data: Path | None, output: str) -> None:
     """Show the nodes and the links."""
-    found = _call(ctx, data, "status").status
+    found = _call(data, "status").status
     import msgspec
 
     if found is None:
