@@ -207,8 +207,8 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: Written) -> I
     clash(store, other, b"price:1")
     store[b"price:2"] = b"x"
     everwrite.sync(store, other)
-    del other[b"price:2"]
     store[b"price:2"] = b"y"
+    del other[b"price:2"]
     everwrite.sync(store, other)
     node.journal.take()
 
