@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Buffer, Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from itertools import batched
 from typing import TYPE_CHECKING, Any
@@ -16,6 +16,7 @@ from everwrite.bindings.postponed_writes import await_room
 from everwrite.bindings.write_batch import WriteBatch
 from everwrite.crdt.clock import merge
 from everwrite.crdt.stability import Stability
+from everwrite.crdt.version_vector import VersionVector
 from everwrite.errors import LogCutError, ProtocolError, ReadOnlyError, shown_key
 from everwrite.replica.repair import read_repair
 
@@ -63,13 +64,15 @@ class Operations(Reads, MutableMapping[bytes, bytes]):
         """
         siblings.resolve(self._writer(), as_bytes(key), as_bytes(value), context)
 
-    def changes(self, since: Mapping[int, int]) -> Iterator[bytes]:
+    def changes(self, since: Mapping[int, int] | Buffer) -> Iterator[bytes]:
         """Yield batches with all that a store whose `applied` is `since` lacks, in an order that it can apply.
 
         Ends when it has caught up with what is written by then. Falls back to whole states of keys
         when the log was cut (`log_keep_bytes`). Raises ValueError when `since` is no version vector.
+        It may also be the result of `VersionVector.to_bytes`; other bytes raise ProtocolError.
         """
-        since, store = merge(since), self._writer()
+        since = VersionVector.from_bytes(since) if isinstance(since, Buffer) else merge(since)
+        store = self._writer()
         store.note_log_reader()
         expiry.repair_all(store)
         store.commit_log()

@@ -52,6 +52,16 @@ def test_it_has_every_kind_of_file_and_every_type(golden: tuple[Path, dict[str, 
     assert kinds == set(KIND_NAMES[1 : 1 + len(kinds)])
 
 
+@pytest.mark.parametrize("name", ["store", "backup"])
+def test_a_reader_shows_it_without_migrating_it(golden: tuple[Path, dict[str, Any]], name: str) -> None:
+    folder, expected = golden
+    files = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    with everwrite.open(folder / name, read_only=True) as reader:
+        reader._store.set_time(NOW_MS + 1_000_000)
+        assert show(reader._store)["keys"] == expected["keys"]
+    assert files == {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
 def test_it_shows_what_it_showed(golden: tuple[Path, dict[str, Any]]) -> None:
     folder, expected = golden
     report = diagnose(folder / "store")

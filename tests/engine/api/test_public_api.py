@@ -95,7 +95,7 @@ def test_a_shelf_stores_objects(db):
         assert dict(shelf) == {"na\xefve": {"primes": [2, 3]}}
 
 
-def test_positions_have_a_checked_byte_form():
+def test_positions_have_a_checked_byte_form(db):
     vector = VersionVector({2**64 - 1: 5, 1: 2})
     data = vector.to_bytes()
     assert data[:-4] == b"EWV\1" + b"".join(each.to_bytes(8, "little") for each in (1, 2, 2**64 - 1, 5))
@@ -105,6 +105,8 @@ def test_positions_have_a_checked_byte_form():
     for damaged in (*flipped, *(data[:end] for end in range(len(data))), data + b"\0"):
         with pytest.raises(ProtocolError):
             VersionVector.from_bytes(damaged)
+        with pytest.raises(ProtocolError):
+            next(db.changes(damaged))
 
 
 def python(code, folder):
@@ -126,6 +128,7 @@ def test_opening_a_store_loads_no_module_that_it_does_not_need(tmp_path):
 def test_the_manual_runs_without_the_servers_dependencies(tmp_path):
     manual = (ROOT / "docs/reference/embedding.md").read_text(encoding="utf-8")
     examples = re.findall(r"^```python\n(.*?)^```", manual, re.DOTALL | re.MULTILINE)
+    examples = [f"import os; os.mkdir('next'); os.chdir('next')\n{each}" for each in examples]
     code = [EMBEDDED_ONLY, "ALLOWED = {'everwrite', 'msgpack', 'zstandard'}"]
     code += [each for each in examples if "everwrite.sync" not in each]
     code += ["with everwrite.open('watched') as db: db.verify(); db.json(b'a').get()"]
