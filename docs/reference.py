@@ -59,7 +59,7 @@ CLASSES = {
     Order.SCRIPT: ("script", "It is ordered unless its script only reads."),
     Order.ENCLOSED: ("enclosed", "The commands that it encloses decide."),
 }
-# Redis documents what these commands do, so their rows have only the differences.
+# Redis documents what these commands do, so their notes have only the differences.
 DATA_GROUPS = {
     "string", "hash", "set", "list", "sorted-set", "geo", "bitmap", "hyperloglog", "stream", "json", "bf", "blocking",
     "generic", "transactions", "scripting", "pubsub",
@@ -110,7 +110,7 @@ def merge_cell(merge: Merge, rules: list[str]) -> str:
     return "; ".join([f"{outcome_name(merge.outcome)} ({rules.index(merge.text) + 1})", *options])
 
 
-def notes_cell(group: str, row: Row) -> str:
+def command_note(group: str, row: Row) -> str:
     """What a reader who knows Redis has to learn about a command."""
     if group == "everwrite":
         return " ".join(filter(None, (f"{row.summary}.", row.differs, f"({' '.join(row.categories)})")))
@@ -120,20 +120,25 @@ def notes_cell(group: str, row: Row) -> str:
 
 
 def command_group(group: str, rows: list[Row], rules: list[str]) -> str:
-    """The table of one group of Redis commands."""
-    has_writes = any(row.merge for row in rows)
-    columns = ["Commands", "Notes", "Class", "Across regions"] if has_writes else ["Commands", "Notes"]
-    lines = [
-        [
-            f"`{row.name.upper().replace('|', ' ')}`",
-            notes_cell(group, row),
-            class_cell(row.merge) if row.merge else "",
-            merge_cell(row.merge, rules) if row.merge else "",
-        ][: len(columns)]
-        for row in sorted(rows, key=lambda row: row.name)
-    ]
-    title = GROUP_TITLES.get(group, group.capitalize())
-    return f"## {title}\n\n{merged_table(columns, lines)}"
+    """One group of Redis commands: a table of its writes, the other commands, and the notes."""
+    writes, others = [], []
+    notes: dict[str, list[str]] = {}
+    for row in sorted(rows, key=lambda row: row.name):
+        name, note = f"`{row.name.upper().replace('|', ' ')}`", command_note(group, row)
+        if row.merge:
+            writes.append([name, class_cell(row.merge), merge_cell(row.merge, rules)])
+        elif not note:
+            others.append(name)
+        if note:
+            notes.setdefault(note, []).append(name)
+    parts = [f"## {GROUP_TITLES.get(group, group.capitalize())}\n"]
+    if writes:
+        parts.append(merged_table(["Writes", "Class", "Across regions"], writes))
+    if others:
+        parts.append(f"As in Redis: {', '.join(others)}.\n")
+    if notes:
+        parts.append("".join(f"- {', '.join(names)}: {escape(note)}\n" for note, names in notes.items()))
+    return "\n".join(parts)
 
 
 def redis_commands() -> str:
