@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -18,8 +20,8 @@ if TYPE_CHECKING:
     from everwrite.server.commands.handlers.store_calls import StoreCall
 
 __all__ = [
-    "CATALOG_PREFIX", "alias_record", "alias_target", "aliases_in", "arguments_in", "catalog_items", "drop_flushed",
-    "flushed_indexes", "index_record", "index_records", "put_index", "record_of", "resolve_index",
+    "CATALOG_PREFIX", "alias_record", "alias_target", "aliases_in", "aliases_of", "arguments_in", "catalog_items",
+    "drop_flushed", "flushed_indexes", "index_record", "index_records", "put_index", "record_of", "resolve_index",
 ]  # fmt: skip
 
 INDEXES_MAX: Final = 10_000
@@ -27,6 +29,8 @@ CATALOG_PREFIX: Final = b"indexes/"
 _VERSION: Final = 1
 # The msgpack of [2, [name]] begins so.
 _ALIAS: Final = b"\x92\x02\x91"
+# The second of the last count, and since then an upper bound of the indexes (False) and the aliases (True).
+_counts: Final[WeakKeyDictionary[Store, tuple[int, Counter[bool]]]] = WeakKeyDictionary()
 
 
 def record_of(arguments: Sequence[bytes]) -> bytes:
@@ -97,6 +101,23 @@ def aliases_in(store: Store, number: int) -> dict[bytes, bytes]:
     return {register[len(prefix) :]: target for register, record in found if (target := alias_target(record))}
 
 
+def aliases_of(store: Store, number: int, name: bytes) -> list[bytes]:
+    """The aliases of one index. It decodes no record."""
+    prefix, wanted = _register(number, b""), alias_record(name)
+    return [alias[len(prefix) :] for alias, record in system_items(store, prefix, with_empty=False) if record == wanted]
+
+
+def _count_new(store: Store, *, is_alias: bool) -> None:
+    """Raises `CommandError` at the limit. Aliases have a limit of their own, so that each index can have one."""
+    second, counts = _counts.get(store, (0, Counter()))
+    if second != (now := store.wall_ms() // 1000) or counts[is_alias] >= INDEXES_MAX:
+        _counts[store] = _, counts = now, Counter(record.startswith(_ALIAS) for _, record in catalog_items(store))
+    if counts[is_alias] >= INDEXES_MAX:
+        kind = "aliases" if is_alias else "indexes"
+        raise CommandError(f"ERR a cluster may have {INDEXES_MAX} {kind}: drop one first")
+    counts[is_alias] += 1
+
+
 def put_index(call: StoreCall) -> object:
     """EW.PUTINDEX database name expected record: compare and set. Replies OK, or the record that is there instead."""
     number, (name, expected, record) = integer(call.args[1]), call.args[2:]
@@ -106,12 +127,8 @@ def put_index(call: StoreCall) -> object:
         return current
     if record and alias_target(record) is None:
         arguments_in(record)
-    if record and not current and len(items := catalog_items(call.store)) >= INDEXES_MAX:
-        # Aliases have a limit of their own, so that each index can have one.
-        is_alias = record.startswith(_ALIAS)
-        if sum(each.startswith(_ALIAS) == is_alias for _, each in items) >= INDEXES_MAX:
-            kind = "aliases" if is_alias else "indexes"
-            raise CommandError(f"ERR a cluster may have {INDEXES_MAX} {kind}: drop one first")
+    if record and not current:
+        _count_new(call.store, is_alias=record.startswith(_ALIAS))
     if record or current:
         system_set(call.store, _register(number, name), record)
     return OK

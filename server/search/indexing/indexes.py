@@ -6,6 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -37,6 +38,7 @@ READ_RETRY_SECONDS: Final = 1.0
 REBUILD_BACKOFF: Final = Backoff(15.0, 600.0)
 STEPS_PER_MEASUREMENT: Final = 64
 CHANGES_PER_STEP: Final = 512
+FOLLOW_SECONDS: Final = 0.002
 # A dropped index of this many documents is kept up to date for so long, in case it is created again.
 REUSED_DOCUMENTS_MIN: Final = 1000
 PLANS_SECONDS: Final = 10.0
@@ -101,6 +103,7 @@ class Indexes:
         entries: By database id and name.
         dropped: Those that are kept for reuse, by database id and record.
         size_bytes: The estimated memory of both.
+        outdated: The record and `is_new` of the indexes that `update` has yet to create, alter or drop.
         foreign_stores: The store ids of other regions' nodes. Queries do not depend on their backlog.
         is_warm: Whether the node has finished starting. The indexes that it learns of before are not `is_new`.
         definitions_made: Counts the changes of `entries`.
@@ -121,6 +124,7 @@ class Indexes:
         self._checkpoints, self.key_map = checkpoints, key_map()
         self.entries: dict[tuple[int, bytes], Entry] = {}
         self.dropped: dict[tuple[int, bytes], Entry] = {}
+        self.outdated: dict[tuple[int, bytes], tuple[bytes, bool]] = {}
         self.changes: ChangedKeys | None = None
         self.size_bytes = self.definitions_made = self.keys_indexed = 0
         self.keys_written = 0.0
@@ -147,13 +151,16 @@ class Indexes:
         if (entry := self.entries.get((database, target))) is None or entry.record != record:
             if record and database not in self.key_map.ids:
                 raise CommandError("ERR the database has moved; nothing was done: select it again")
-            self._define(database, target, record, is_new=self.is_warm)
+            _, is_new = self.outdated.get((database, target), (b"", self.is_warm))
+            self._define(database, target, record, is_new=is_new)
+        if (database, target) in self.outdated:
+            self.outdated[database, target] = record, False  # that record may be older
         if target != name:
             self._point(database, name, target)
         return self.entries.get((database, target))
 
     def follow(self, records: Mapping[tuple[int, bytes], bytes]) -> None:
-        """Create, alter and drop indexes to match `index_records`."""
+        """Create, alter and drop indexes to match `index_records`. What takes longer than a slice is `outdated`."""
         before, self.key_map = self.key_map, self._current_key_map()
         ids = {database_number(each): each for each in self.key_map.ids}
         wanted = {(ids[number], name): record for (number, name), record in records.items() if number in ids}
@@ -163,15 +170,31 @@ class Indexes:
                     self._discard(entry)
                 elif entry.indexer is not None:
                     self._remap(entry, entry.indexer)
-        for index in self.entries.keys() - wanted.keys():
-            self._define(*index, b"", is_new=False)
-        for index, record in wanted.items():
-            if (known := self.entries.get(index)) is None or known.record != record:
-                try:
-                    self._define(*index, record, is_new=self.is_warm and index[0] in before.ids)
-                except CommandError:
-                    continue  # `find` reports it
-        aliases = {(ids[each], alias): name for each in ids for alias, name in aliases_in(self.store, each).items()}
+        known = {index: entry.record for index, entry in self.entries.items()}
+        # Last first, so that a dropped index can be reused for a new one.
+        self.outdated = {
+            index: (record, self.is_warm and index[0] in before.ids)
+            for index, record in reversed((dict.fromkeys(known.keys() - wanted.keys(), b"") | wanted).items())
+            if record != known.get(index)
+        }
+        until = self.clock() + FOLLOW_SECONDS
+        while self._define_next() and self.clock() < until:
+            pass
+
+    def _define_next(self) -> bool:
+        """Bring one of the `outdated` indexes up to date, and after the last one the aliases."""
+        if self.outdated:
+            index, (record, is_new) = self.outdated.popitem()
+            if (entry := self.entries.get(index)) is None or entry.record != record:
+                with suppress(CommandError):  # `find` reports it
+                    self._define(*index, record, is_new=is_new)
+        if not self.outdated:
+            self._follow_aliases()
+        return bool(self.outdated)
+
+    def _follow_aliases(self) -> None:
+        ids = self.key_map.ids
+        aliases = {(x, alias): name for x in ids for alias, name in aliases_in(self.store, database_number(x)).items()}
         self._aliases = {alias: entry for alias, entry in self._aliases.items() if alias in aliases}
         for alias, name in aliases.items():
             self._point(*alias, name)
@@ -355,7 +378,7 @@ class Indexes:
 
     def update(self, until: float, *, optimize: bool = False) -> bool:
         """Index changes, or `optimize`, until a time of the clock. Returns whether work may be left."""
-        while self.read_changes() or self._free_some():
+        while self.read_changes() or self._free_some() or (self.outdated and self._define_next()):
             if self.clock() >= until:
                 return True
         now_ms, pending = self.store.wall_ms(), self._unoptimized if optimize else self._busy
@@ -455,7 +478,7 @@ class Indexes:
         return False
 
     def _suspend(self, entry: Entry, error: str) -> None:
-        if entry.kept_until != math.inf:
+        if not entry.is_defined:
             self._discard(entry)
             return
         self._unload(entry, error)

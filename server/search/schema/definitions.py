@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, field
+from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final
 
 import Stemmer
@@ -89,7 +90,8 @@ class Definition:
 
     def extends(self, other: Definition) -> bool:
         """Whether its schema begins with the other's fields, unchanged."""
-        return [*map(astuple, self.fields.values())][: len(other.fields)] == [*map(astuple, other.fields.values())]
+        content = attrgetter(*Field.__slots__)
+        return [*map(content, self.fields.values())][: len(other.fields)] == [*map(content, other.fields.values())]
 
 
 def json_path(text: bytes) -> Path:

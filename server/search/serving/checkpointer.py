@@ -56,6 +56,8 @@ class Checkpointer:
 
     async def review(self, indexes: Indexes | None) -> None:
         """Delete the checkpoints that are obsolete or take space that the store needs, and write one that is due."""
+        if indexes is not None and indexes.outdated:
+            return  # their checkpoints would pass for obsolete
         async with self._lock:
             try:
                 entries = [] if indexes is None else [*indexes.entries.values(), *indexes.dropped.values()]

@@ -99,7 +99,7 @@ class Search:
             self._follow(indexes := self._commands.indexes)
             indexers = [each.indexer for each in self._entries if each.indexer is not None and not each.error]
             indexes.read_changes()
-            return any(each.is_scanning or each.queued > BACKLOG_KEYS for each in indexers)
+            return bool(indexes.outdated) or any(each.is_scanning or each.queued > BACKLOG_KEYS for each in indexers)
         return False
 
     def memory_bytes(self) -> int:
@@ -236,6 +236,8 @@ class Search:
         return time.monotonic() - began
 
     def _follow(self, indexes: Indexes) -> None:
+        if indexes.outdated:
+            return
         # A query may have made an entry for a definition that has changed back since.
         now = catalog_items(self._host.store), self._host.frontend.key_map, indexes.definitions_made
         if now != self._followed:

@@ -1,0 +1,58 @@
+"""No step's work grows with the number of indexes."""
+
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from everwrite.server.commands.handlers import index_catalog
+from everwrite.server.commands.handlers.index_catalog import alias_record, index_records, put_index, record_of
+from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.search.indexing.indexes import FOLLOW_SECONDS
+from tests.support.search import keys_in
+
+
+def test_definitions_are_followed_in_steps(searcher):
+    indexes, names = searcher.indexes, [f"i{number}" for number in range(10)]
+    searcher.hset("k", g="a", h="b")
+    for name in names:
+        searcher.create("SCHEMA g TAG", name)
+    indexes.clock = count(0, FOLLOW_SECONDS).__next__  # each step takes a slice
+    indexes.follow(index_records(searcher.store))
+    assert len(indexes.entries) == 1
+    assert indexes.update(0)
+    assert len(indexes.entries) == 2
+
+    # A query does not wait for its turn, and the turn does not undo what it has found.
+    indexes.clock = lambda: searcher.now
+    searcher.create("SCHEMA h TAG", "i8")
+    searcher.create("", "i9")
+    assert keys_in(searcher.run("FT.SEARCH", "i8", "@h:{b}")) == ["k"]
+    assert indexes.find(0, b"i9") is None
+    searcher.settle()
+    assert not indexes.outdated
+    assert {index: entry.record for index, entry in indexes.entries.items()} == index_records(searcher.store)
+
+    indexes.clock = count(0, FOLLOW_SECONDS).__next__
+    indexes.follow({})
+    assert len(indexes.entries) == 8
+
+
+def test_the_limits_are_exact_without_a_count_for_each_index(searcher, monkeypatch):
+    listings, catalog_items = [], index_catalog.catalog_items
+    monkeypatch.setattr(index_catalog, "INDEXES_MAX", 20)
+    monkeypatch.setattr(index_catalog, "catalog_items", lambda store: listings.append(1) or catalog_items(store))
+    index, alias = record_of([b"SCHEMA", b"g", b"TAG"]), alias_record(b"i0")
+
+    def put(name, expected, record):
+        put_index(SimpleNamespace(store=searcher.store, args=[b"EW.PUTINDEX", b"0", name, expected, record]))
+
+    for number in range(20):
+        put(b"i%d" % number, b"", index)
+        put(b"a%d" % number, b"", alias)
+    assert len(listings) == 1
+    for record, kind in (index, "indexes"), (alias, "aliases"):
+        with pytest.raises(CommandError, match=f"may have 20 {kind}"):
+            put(b"more", b"", record)
+    put(b"i7", index, b"")
+    put(b"more", b"", index)
