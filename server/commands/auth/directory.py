@@ -90,6 +90,8 @@ class Directory:
         self._items: list[tuple[bytes, bytes]] = []
         self._unlisted: set[bytes] = set()  # read since `_items`, which may never list them
         self._turn = 0  # the next of `_items` whose histories are reread
+        self._position: object = None  # of the store's logs at the last refresh
+        self._unread = 0  # how many users' histories have not been reread since it changed
         self._apply()
         self.refresh()
 
@@ -108,12 +110,16 @@ class Directory:
 
     def refresh(self) -> None:
         """Take the changes that the store has received. Raises what reading the store raises."""
+        position = self._store.statistics()["log_end"], self._store.applied_dict()
+        if position == self._position and self._unread <= 0:
+            return
         items = system_items(self._store, PREFIX, with_empty=False)
         start = self._turn if self._turn < len(items) else 0
         self._turn = start + REREAD_USERS
         changed = set() if items == self._items else {*items} ^ {*self._items}
         self._reread(self._unlisted | {key.removeprefix(PREFIX) for key, _ in (*changed, *items[start : self._turn])})
-        self._items, self._unlisted = items, set()
+        self._unread = (self._unread if position == self._position else len(items)) - len(items[start : self._turn])
+        self._items, self._unlisted, self._position = items, set(), position
 
     def refresh_user(self, name: bytes) -> None:
         """Take the changes of one user. It reads no other user."""

@@ -50,3 +50,20 @@ def test_a_user_that_comes_and_goes_between_two_refreshes_is_removed():
         users.put(b"brief", record, b"")
         users.refresh()
         assert not users.is_valid(b"brief", b"")
+
+
+def test_an_idle_store_is_not_read_again(monkeypatch):
+    monkeypatch.setattr(directory, "REREAD_USERS", 2)
+    record = encode_user(user_with("on nopass"))
+    with open_store(1) as store:
+        users = Directory(store, Policy())
+        for number in range(5):
+            users.put(b"%d" % number, b"", record)
+        for _ in range(3):
+            users.refresh()
+        with monkeypatch.context() as idle:
+            idle.delattr(directory, "system_items")
+            users.refresh()
+        users.put(b"4", record, b"")
+        users.refresh()
+    assert sorted(users.records) == [b"0", b"1", b"2", b"3"]
