@@ -112,6 +112,10 @@ class Catalog:
         entries = (entry for _, entry in system_items(self._store, _LIBRARY, with_empty=False))
         return {each.name: each for each in (msgspec.msgpack.decode(entry, type=Library) for entry in entries)}
 
+    def has_library(self, name: bytes) -> bool:
+        """Whether a library exists."""
+        return bool(system_get(self._store, _LIBRARY + name))
+
     def library_of(self, function: bytes) -> tuple[bytes, list[bytes]]:
         """The Lua source of the library that has a function, and the names that it provides; names in lower case.
 

@@ -100,26 +100,23 @@ def _is_repeated(call: StoreCall, code: bytes, libraries: dict[bytes, Library]) 
 
 
 def _compile(call: StoreCall, code: bytes, libraries: dict[bytes, Library], *, replace: bool) -> Library:
-    """Make a library of its code, and add it to `libraries`."""
+    """Make a library of its code. Its name must not be in `libraries`, unless it may `replace` that."""
     name, source = parse_library(code)
     if name in libraries and not replace:
         raise CommandError(f"ERR Library '{shown(name)}' already exists")
     library = Library(name, code, interpreter_of(call).functions_of(source))
     if not library.functions:
         raise CommandError("ERR No functions registered")
-    _add(library, libraries)
     return library
 
 
-def _add(library: Library, libraries: dict[bytes, Library]) -> None:
-    """Add or replace a library, unless another one has one of its functions."""
-    others = (other for other in libraries.values() if other.name != library.name)
-    taken = {each.name.lower() for other in others for each in other.functions}
-    for function in library.functions:
+def _check_functions(new: dict[bytes, Library], present: dict[bytes, Library]) -> None:
+    """Refuse `new` libraries if they repeat a function, or have one of a library that they do not replace."""
+    taken = {each.name.lower() for name in present.keys() - new.keys() for each in present[name].functions}
+    for function in (each for library in new.values() for each in library.functions):
         if function.name.lower() in taken:
             raise CommandError(f"ERR Function {shown(function.name)} already exists")
         taken.add(function.name.lower())
-    libraries[library.name] = library
 
 
 def function_load(call: StoreCall) -> object:
@@ -131,6 +128,7 @@ def function_load(call: StoreCall) -> object:
     catalog = interpreter_of(call).catalog
     present = catalog.libraries()
     library = _compile(call, code, present, replace=bool(options) or _is_repeated(call, code, present))
+    _check_functions({library.name: library}, present)
     catalog.put_library(library)
     return library.name
 
@@ -138,7 +136,7 @@ def function_load(call: StoreCall) -> object:
 def function_delete(call: StoreCall) -> object:
     """FUNCTION DELETE library."""
     catalog = interpreter_of(call).catalog
-    if call.args[2] not in catalog.libraries() and not _may_repeat(call, call.args[2]):
+    if not catalog.has_library(call.args[2]) and not _may_repeat(call, call.args[2]):
         raise CommandError("ERR Library not found")
     catalog.remove_library(call.args[2])
     return OK
@@ -176,16 +174,15 @@ def function_restore(call: StoreCall) -> object:
         raise CommandError(f"ERR {error}") from None
     restored: dict[bytes, Library] = {}
     for code in codes:
-        _compile(call, code, restored, replace=False)
+        library = _compile(call, code, restored, replace=False)
+        restored[library.name] = library
     catalog = interpreter_of(call).catalog
     present = catalog.libraries()
     new = {name for name, library in restored.items() if not _is_repeated(call, library.code, present)}
     if policy == "append" and (both := present.keys() & new):
         raise CommandError(f"ERR Library {shown(min(both))} already exists")
-    kept = {name: library for name, library in present.items() if policy != "flush" and name not in restored}
-    for library in restored.values():
-        _add(library, kept)
-    for name in present.keys() - kept.keys():
+    _check_functions(restored, {} if policy == "flush" else present)
+    for name in present.keys() - restored.keys() if policy == "flush" else ():
         catalog.remove_library(name)
     for library in restored.values():
         catalog.put_library(library)
