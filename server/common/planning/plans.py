@@ -18,7 +18,7 @@ from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.planning.sizes import Size, Sizes, bytes_text, total
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules, Range
 from everwrite.server.common.settings.global_settings import Value, differences, regional_in, regional_prefixes
-from everwrite.server.common.settings.memory_settings import MemoryLimit, limit_path
+from everwrite.server.common.settings.memory_settings import MemoryLimit, limit_path, limits_in
 from everwrite.server.common.settings.residency_settings import is_residency, rules_in
 from everwrite.server.common.util.refusal_texts import RefusalText
 
@@ -110,10 +110,21 @@ class Draft:
         self._starred = {prefix: list[Range]() for prefix, restricts in self._patterns().items() if restricts}
         self._old_pools = defaultdict[_Pool, set[Range]](set)
         self._new_pools = defaultdict[_Pool, set[Range]](set)
+        self._affected = self._affected_prefixes()
+
+    def _affected_prefixes(self) -> tuple[bytes, ...]:
+        """The client prefixes below which a range can differ. A limit that evicts concerns all ranges."""
+        before, after, change = self._before, self._after, self._change
+        shared, own = limits_in(after.state.settings)
+        evicts = any(each.evicts for each in (shared, *own.values()))
+        if evicts or change.expel or change.drains or before.state.residency != after.state.residency:
+            return (b"",)
+        homes = {*before.homes.items()} ^ {*after.homes.items()}
+        return (*(_bucket_of(each.path).encode() for each in self._settings), *(client_key(each) for each, _ in homes))
 
     def compare(self, prefix: bytes) -> None:
         """Compare the ranges of one of the `prefixes`. Call it for each of them, in order."""
-        for number in range(DATABASES):
+        for number in range(DATABASES) if prefix.startswith(self._affected) else ():
             successors = {each.stored_id: each for each in self._after.instances(number, prefix)}
             for old in self._before.instances(number, prefix):
                 new = successors.get(old.stored_id)
@@ -282,8 +293,7 @@ class Draft:
             if home.region
         }
         for each in self._settings:
-            if each.path.startswith("buckets.") and each.before is None:
-                prefix = each.path.removeprefix("buckets.").rpartition(".")[0]
+            if (prefix := _bucket_of(each.path)) and each.before is None:
                 found[prefix] = found.get(prefix, False) or is_residency(each.path)
         return {prefix: restricts for prefix, restricts in found.items() if "*" in prefix}
 
@@ -296,6 +306,11 @@ class Draft:
                 f"is intended, remove each rule by name, as in `{paths[0]}=`, or add --force",
                 forceable=True,
             )
+
+
+def _bucket_of(path: str) -> str:
+    """The prefix that a setting applies to; empty unless it is a bucket's."""
+    return path.removeprefix("buckets.").rpartition(".")[0] if path.startswith("buckets.") else ""
 
 
 def _pools_of(keys: Range | None) -> list[_Pool]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from everwrite.crdt.buckets import Buckets
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, client_key, database_prefix, recorded_key
 from everwrite.server.common.settings.global_settings import Settings, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in
@@ -47,7 +48,8 @@ class Overview:
         shares = await self._jobs.run_everywhere(Measure([row.stored for row in rows], keys_max))
         late, (shared, limits) = await self._late_keys(settings, regions, keys_max), limits_in(settings)
         moves = self._table.moves_of(row.stored[0] for row in rows)
-        found = []
+        ruling = Buckets({prefix: at for at, prefix in enumerate(policies) if prefix})
+        names, found = [*policies.values()], []
         for at, ((instance, prefix, stored), move) in enumerate(zip(rows, moves, strict=True)):
             keys, size, stopped = map(sum, zip(*(share.sizes[at] for share in shares), strict=True))
             owner = self._table.writer_of(move) if move else "" if instance.is_global else instance.region
@@ -69,7 +71,7 @@ class Overview:
                 "failover": None if not owner else "automatic" if move and move.voters else "manual",
                 "moving": instance.moving or bool(move and (move.cut is None or self._table.lacks_adoption(move))),
                 "fenced": [fence.region for fence in self._table.open_fences(move)] if move else [],
-                "policy": policies[max(each for each in policies if prefix.startswith(each))],
+                "policy": names[ruling.level_of(prefix)],
                 "keys": keys,
                 "bytes": size,
                 "complete": not stopped and len(late) < keys_max,
@@ -105,8 +107,9 @@ class Overview:
         buckets = {*policies, *(path.rpartition(".")[0].encode() for path in paths)}
         buckets |= {move.prefix for move, _ in self._table.moves() if move.region and not database_with(move.prefix)}
         ids = [instance_in(settings, number, ALL_REGIONS).id for number in range(DATABASES) if number not in regional]
+        regional_buckets = tuple(regional_prefixes(settings))
         for prefix in sorted(buckets - {b""}):
-            for region in regions if prefix.startswith(tuple(regional_prefixes(settings))) else [ALL_REGIONS]:
+            for region in regions if prefix.startswith(regional_buckets) else [ALL_REGIONS]:
                 stored = tuple(maps.get(region, maps[regions[0]]).stored(each, prefix) for each in ids)
                 yield _Row(instance_in(settings, 0, region), prefix, stored)
 

@@ -1,6 +1,7 @@
 """Arbitrary changes, mistakes included: what the planner accepts keeps every key usable, and can be undone."""
 
 from collections import Counter
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -105,3 +106,24 @@ def test_a_planner_that_ignores_the_keys_is_found(monkeypatch):
     monkeypatch.setattr(Draft, "_hazards_of", lambda *_: ())
     with pytest.raises(AssertionError, match="is unreadable"):
         [run(seed, Counter()) for seed in range(8)]
+
+
+@pytest.mark.slow
+def test_a_plan_compares_all_ranges_that_differ(monkeypatch):
+    for seed in seed_range(sized(4, 80)):
+        random, model = Random(seed), Model()
+        for _ in range(30):
+            with suppress(ConfigError):
+                plan = model.plan(change := draw(random, model))
+                with monkeypatch.context() as patch:
+                    patch.setattr(Draft, "_affected_prefixes", lambda _: (b"",))
+                    assert model.plan(change) == plan
+                if not plan.refusals:
+                    model.apply(change)
+
+
+def test_a_plan_leaves_other_buckets_alone(monkeypatch):
+    model, compared = Model("buckets.a.policy=siblings buckets.b.policy=siblings buckets.bb.scope=regional"), set()
+    monkeypatch.setattr(EffectiveRules, "instances", lambda _rules, _number, prefix: compared.add(prefix) or [])
+    model.plan(model.setting("buckets.b.policy=lww"))
+    assert compared == {b"b", b"bb"}
