@@ -14,6 +14,7 @@ class Context(msgspec.Struct, array_like=True):
 
     `positions` are those of a causal session. Only FT.DROPINDEX DD sends no `user`. It has checked the key ACLs, and
     takes a short page for the last one, so the reply must not omit documents that are yet to be indexed.
+    `after` asks for the chunk of a cursor that follows this row, or if it is empty for the first.
     """
 
     user: bytes | None
@@ -21,6 +22,7 @@ class Context(msgspec.Struct, array_like=True):
     seconds: Annotated[float, msgspec.Meta(ge=0, le=3600)]
     partitions: bytes = b""
     positions: dict[int, int] | None = None
+    after: dict[Any, Any] | None = None
 
 
 class Hit(msgspec.Struct, array_like=True, gc=False):
@@ -37,6 +39,7 @@ class Partial(msgspec.Struct, array_like=True):
     """The outcome on some partitions, by the definition `record`.
 
     `state` is that of the first stage of FT.AGGREGATE, unless KNN has to choose among all `hits` first.
+    `is_cut`: it is a chunk of a cursor, and more rows may follow.
     """
 
     record: bytes
@@ -45,6 +48,7 @@ class Partial(msgspec.Struct, array_like=True):
     state: list[Any] = []
     statistics: dict[str, Any] = {}
     warnings: list[str] = []
+    is_cut: bool = False
 
 
 class Answer(msgspec.Struct, array_like=True):

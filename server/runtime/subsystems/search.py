@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.leadership.fitness import Fault
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.requests.sessions.causal_sessions import Sessions
@@ -47,6 +48,7 @@ def assemble_search(
         scattering.sweeps, sessions, routing.residency, routing.pace,
         foreign_stores=foreign_stores,
         is_running=lambda: node.state == "ready",
+        is_finalized=lambda: core.replicator.version.current.release >= Release(0, 7),
         has_caught_up=lambda: node.state == "ready" and not failover.readiness.reasons(),
         review_leases=messaging.transport.review_leases,
         note_denial=lambda client, user, key: redis.access.record(user, client.id, "toplevel", "key", key),

@@ -6,6 +6,7 @@ exported and merged, so each shard runs the first stage, and the client's node t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from operator import itemgetter
@@ -24,7 +25,7 @@ from everwrite.server.search.steps import (
 )
 from everwrite.server.search.values import TIE_BREAK, Row, order_of, size_of
 
-__all__ = ["Collector", "Grouping", "Ordering", "Stage", "collector_of", "feed", "numbered"]
+__all__ = ["Collector", "Grouping", "Ordering", "Stage", "collector_of", "evaluated", "feed", "numbered"]
 
 _STATES_PER_STEP: Final = 512
 _UNCOUNTED_OPERANDS: Final = 4
@@ -42,7 +43,7 @@ class Stage:
     reducers: dict[bytes, Reducer] = field(default_factory=dict)
     order: list[tuple[bytes, bool]] = field(default_factory=list)
     offset: int = 0
-    count: int = RESULTS_MAX + 1
+    count: int = 1 << 62
     has_limit: bool = False
 
     @property
@@ -50,6 +51,10 @@ class Stage:
         """The properties that it sorts by, groups by or reduces, once for each use."""
         reduced = [name for each in self.reducers.values() for name in each.names]
         return [*[name for name, _ in self.order], *(self.group_by or ()), *reduced]
+
+    def key_of(self, row: Row) -> tuple[Any, ...]:
+        """A row's place in the order."""
+        return (*[order_of(row.get(name), descending) for name, descending in self.order], row[TIE_BREAK])
 
 
 def numbered(rows: list[Row]) -> list[Row]:
@@ -67,20 +72,31 @@ class Ordering:
         self._most, self._size = stage.offset + stage.count, 0
         self._items: list[tuple[Any, Row, int]] = []
         self._bound: Any = None
+        self._after: Any = None
+        self._bytes_max = math.inf
+
+    def restrict(self, after: Row, bytes_max: float) -> None:
+        """Ignore the rows up to `after`, unless it is empty, and keep only as many as fit into `bytes_max`."""
+        self._after, self._bytes_max = after and self.stage.key_of(after), bytes_max
 
     def add(self, rows: list[Row]) -> Steps[None]:
         """Take a batch of rows. Raises `CommandError` beyond the limits."""
+        key_of = self.stage.key_of
+        if self._after:
+            rows = [row for row in rows if key_of(row) > self._after]
         self.total += len(rows)
         if min(self.total, self._most) > RESULTS_MAX:
             raise too_many_results()
-        before, order = self._size, self.stage.order
+        before = self._size
         for row in rows if self._most else ():
-            key = (*[order_of(row.get(name), descending) for name, descending in order], row[TIE_BREAK])
+            key = key_of(row)
             if self._bound is None or key < self._bound:
                 self._items.append((key, row, size := size_of(row) + size_of(key)))
                 self._size += size
         self._memory.add(self._size - before)
-        if len(self._items) > 2 * self._most:
+        if is_full := self._size > self._bytes_max:
+            self._most = min(self._most, len(self._items) // 2 or 1)
+        if is_full or len(self._items) > 2 * self._most:
             yield from self._trim()
             self._bound = self._items[-1][0]
         yield None
@@ -180,27 +196,31 @@ def collector_of(stage: Stage, memory: Allowance) -> Collector:
     return Ordering(stage, memory) if stage.group_by is None else Grouping(stage, memory)
 
 
-def feed(collector: Collector, rows: list[Row], memory: Allowance) -> Steps[None]:
-    """Pass a batch of rows through a stage. Raises `CommandError`."""
-    computed_bytes = 0
-    for name, expression in collector.stage.expressions:
+def evaluated(stage: Stage, rows: list[Row], memory: Allowance) -> Steps[list[Row]]:
+    """The rows that pass a stage's FILTERs, with its APPLYs, which count in `memory`. Raises `CommandError`."""
+    for name, expression in stage.expressions:
         kept = []
         for row in rows:
             value = expression.evaluate(row)
             if name is not None:
                 row[name] = value
                 if type(value) is not float:
-                    computed_bytes += (size := size_of(value))
-                    memory.add(size)
+                    memory.add(size_of(value))
             if name is not None or value:
                 kept.append(row)
             yield None
         rows = kept
+    return rows
+
+
+def feed(collector: Collector, rows: list[Row], memory: Allowance) -> Steps[None]:
+    """Pass a batch of rows through a stage. Raises `CommandError`."""
+    used = memory.used
+    rows = yield from evaluated(collector.stage, rows, memory)
     # A collector may copy a value for each use, in one step and before it counts the copies.
     if len(operands := collector.stage.operands) > _UNCOUNTED_OPERANDS:
         for name in operands:
-            computed_bytes += (size := size_of([row.get(name) for row in rows]))
-            memory.add(size)
+            memory.add(size_of([row.get(name) for row in rows]))
             yield None
-    memory.add(-computed_bytes)  # the collector counts what it keeps
+    memory.add(used - memory.used)  # the collector counts what it keeps
     yield from collector.add(rows)

@@ -30,6 +30,9 @@ cdef enum:
     RANKED_BYTES = 128
     MIRRORED_VALUES_PER_STEP = 2048
     HITS_PER_STEP = 128
+    # Each chunk of a cursor ranks all matches, so their number is bounded.
+    CHUNKS = 64
+    CHUNK_ROWS_MIN = 1000
 
 
 @cython.final
@@ -41,11 +44,14 @@ cdef class Execution:
 
     cdef object _indexes, _entry, _indexer, _index, _options, _plan, _memory, _matcher
     cdef object _live       # the documents of the snapshot
+    cdef object _after      # only for a chunk of a cursor
+    cdef bint _is_page_full
     cdef readonly bint is_stale
 
     def __init__(self, indexes, entry, options, plan, memory):
         self._indexes, self._entry, self._indexer, self._index = indexes, entry, entry.indexer, entry.indexer.index
         self._options, self._plan, self._memory = options, plan, memory
+        self._after = options.after if options.after is not None and plan.is_streamed else None
 
     def run(self, subset, skipped):
         """Search a `subset` of the keys, or all. Without KNN, omit the first `skipped` hits. Raises `CommandError`."""
@@ -80,7 +86,7 @@ cdef class Execution:
         """
         cdef list best, ids, loaded, sort_keys, keys = self._index.keys, hits = []
         cdef dict ranks, scores, rows
-        cdef Py_ssize_t at, taken, tried = 0
+        cdef Py_ssize_t at, taken, size, tried = 0, loaded_bytes = 0
         options, knn, wanted = self._options, self._plan.query.knn, count - skipped
         while len(hits) < wanted or knn is not None:  # even KNN 0 checks its vector
             used = self._memory.used
@@ -96,15 +102,19 @@ cdef class Execution:
                 taken = min(wanted - len(hits), HITS_PER_STEP)
                 rows, taken = yield from self._load(ids[at : at + taken], scores)
                 at, tried, loaded = at + taken, tried + taken, list(rows)
-                self._memory.add(size_of(rows))
+                self._memory.add(size := size_of(rows))
                 if (sort_keys := self._indexed_sort_keys(loaded)) is None:
                     sort_keys = yield from self._sort_keys(loaded)
                 for doc, sort_key in zip(loaded, sort_keys):
                     hits.append(Hit(keys[doc], scores[doc], 0.0 if knn is None else ranks[doc], sort_key, rows[doc]))
+                loaded_bytes += size
+                if self._after is not None and hits and loaded_bytes > options.chunk_bytes:
+                    wanted = len(hits)
             if len(best) < count or len(hits) == wanted:
                 break
             self._memory.add(-ranking_bytes)
             docs, count, skipped = docs - BitMap([doc for doc, _ in best]), min(4 * (tried - len(hits)), RESULTS_MAX), 0
+        self._is_page_full = len(hits) == wanted
         if hits and (options.highlight or options.summary):
             yield from self._rewrite_texts(hits)
         return hits, tried - len(hits)
@@ -141,13 +151,21 @@ cdef class Execution:
         return tags
 
     def _aggregate(self, docs):
-        stage = self._plan.stages[0]
+        stage, is_chunk = self._plan.stages[0], self._after is not None
+        # The cursor's node applies the limit, and the expressions unless the order may need them.
+        if is_chunk and stage.order:
+            stage = Stage(stage.expressions, order=stage.order, count=min(stage.offset + stage.count + 1, RESULTS_MAX))
+        elif is_chunk:
+            stage = Stage(count=min(max(len(docs) // CHUNKS, CHUNK_ROWS_MIN), RESULTS_MAX))
         if not (stage.expressions or stage.order) and stage.group_by is None:
             hits, gone = yield from self._page(docs, stage.offset + stage.count, 0)
             for hit in hits:
                 hit.fields[TIE_BREAK] = hit.key
-            return Partial(self._entry.record, len(docs) - gone, state=[hit.fields for hit in hits])
+            state = [hit.fields for hit in hits]
+            return Partial(self._entry.record, len(docs) - gone, state=state, is_cut=is_chunk and self._is_page_full)
         collector = collector_of(stage, self._memory)
+        if is_chunk:
+            collector.restrict(self._after, self._options.chunk_bytes)
         if (sources := self._plan.mirrored) is not None:
             mirrors = {name: self._index.mirrors[source] for name, source in sources.items()}
             mirrored = docs.difference(BitMap(), *[each.unmirrored for each in mirrors.values()])
@@ -173,7 +191,8 @@ cdef class Execution:
                     row[TIE_BREAK] = self._index.keys[doc]
                 yield from feed(collector, [*rows.values()], self._memory)
         state = yield from collector.export()
-        return Partial(self._entry.record, collector.total, state=state)
+        is_cut = is_chunk and collector.total > len(state)
+        return Partial(self._entry.record, collector.total, state=state, is_cut=is_cut)
 
     # -- ranking
 
@@ -208,7 +227,7 @@ cdef class Execution:
         if count > RESULTS_MAX:
             raise too_many_results()
         self._memory.add(RANKED_BYTES * count)
-        options, ranking = self._options, Ranking(self._index.keys, count)
+        options, ranking = self._options, Ranking(self._index.keys, count, (self._after or {}).get(TIE_BREAK))
         for some in slices_of(docs):
             ids = some.to_array()
             if options.aggregates:

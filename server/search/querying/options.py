@@ -77,6 +77,9 @@ class Options(msgspec.Struct):
     steps: list[Stage | tuple[bytes | None, bytes]] = []
     cursor_count: int = 0  # 0: no cursor
     cursor_idle_ms: int = CURSOR_IDLE_MS_MAX
+    # At a shard: `Context.after`, and its share of a chunk
+    after: dict[Any, Any] | None = None
+    chunk_bytes: float = 0
 
 
 def remember(cache: Cache, key: tuple[Any, ...], value: object) -> None:

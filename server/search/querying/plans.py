@@ -40,6 +40,16 @@ class Plan(msgspec.Struct):
     stages: list[Stage]
     mirrored: dict[bytes, bytes] | None
 
+    @property
+    def is_streamed(self) -> bool:
+        """Whether a cursor can fetch its rows in chunks: only the first stage may sort, and none may group."""
+        first, *later = self.stages
+        # Any write changes the scores of all documents, so a score is no position.
+        may_sort_by_score = first.order and any(source == q.SCORE for source, _ in self.computed)
+        return not (self.query.knn or may_sort_by_score or first.group_by is not None) and not any(
+            each.order or each.group_by is not None for each in later
+        )
+
 
 def plan_of(options: Options, definition: Definition, cache: Cache) -> Plan:
     """Raises `CommandError` if the command does not suit the definition."""

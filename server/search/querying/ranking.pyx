@@ -22,14 +22,16 @@ cdef class Ranking:
     """Keeps the `count` documents with the lowest ranks; NaN comes last.
 
     Ties go by `keys[doc]`, since ids differ between nodes and a client may page across a failover.
+    It ignores the documents whose key is not above `after`.
     """
 
     cdef Ranked* heap       # the last of the order is at the root
     cdef Py_ssize_t size, capacity
     cdef list keys
+    cdef bytes after
 
-    def __cinit__(self, list keys not None, size_t count):
-        self.keys, self.capacity = keys, count
+    def __cinit__(self, list keys not None, size_t count, bytes after=None):
+        self.keys, self.capacity, self.after = keys, count, after
         self.heap = <Ranked*>PyMem_Malloc((count + 1) * sizeof(Ranked))
         if self.heap == NULL:
             raise MemoryError("out of memory")
@@ -77,6 +79,8 @@ cdef class Ranking:
                 raise IndexError("each document needs a value")
             rank = sign * ((<float*>values.buf)[at] if values.itemsize == 4 else (<double*>values.buf)[at])
             if rank > bound:
+                continue
+            if self.after is not None and slice_compare(bytes_slice(self.keys[docs[i]]), bytes_slice(self.after)) <= 0:
                 continue
             item = Ranked(rank, docs[i])
             if self.size < self.capacity:

@@ -10,7 +10,7 @@ from everwrite.server.commands.auth.rules import READ, WRITE
 from everwrite.server.commands.handlers.index_catalog import (
     alias_record,
     alias_target,
-    aliases_in,
+    aliases_of,
     arguments_in,
     record_of,
 )
@@ -22,7 +22,7 @@ from everwrite.server.search.querying.options import TIMEOUT_MS_MAX
 from everwrite.server.search.schema.chinese import CHINESE, dictionary_version
 from everwrite.server.search.schema.definitions import added_fields, parse_definition
 from everwrite.server.search.schema.words import unsupported
-from everwrite.server.search.serving.permissions import KeysDenied, check_keys
+from everwrite.server.search.serving.permissions import check_keys
 from everwrite.server.search.serving.replies import PARTLY_ELSEWHERE
 
 if TYPE_CHECKING:
@@ -85,9 +85,8 @@ class CatalogCommand:
             # The index goes last, so that an interrupted command can be repeated.
             while deletes and await self._delete_page(name):
                 pass
-            for alias, target in aliases_in(self.host.store, database_number(self.database)).items():
-                if target == name:
-                    await self._put(alias, alias_record(name), b"")
+            for alias in aliases_of(self.host.store, database_number(self.database), name):
+                await self._put(alias, alias_record(name), b"")
             record = await self._put(name, record, b"")
         return encode(OK)
 
@@ -131,11 +130,8 @@ class CatalogCommand:
 
     def _check_keys(self, record: bytes, access: int, name: bytes = b"") -> None:
         definition, users = parse_definition(arguments_in(record)), self.host.directory.users
-        try:
+        with self.host.logging_denials(self.client):
             check_keys(users, self.user, self.command, self.database, definition, access, name)
-        except KeysDenied as denial:
-            self.host.note_denial(self.client, denial.user, denial.pattern)
-            raise
 
     async def _put(self, name: bytes, expected: bytes, record: bytes) -> bytes | None:
         return await self.host.put_index(self.client, database_number(self.database), name, expected, record)
@@ -155,7 +151,7 @@ class CatalogCommand:
         """Delete some documents. Returns whether there may be more."""
         search = [b"FT.SEARCH", name, b"*", b"NOCONTENT", b"LIMIT", b"0", b"%d" % DELETED_PER_PAGE]
         context = Context(None, 3, TIMEOUT_MS_MAX / 1000)
-        page = decode(await self.router.gather(self.client, search, context, at_leaders=True))
+        page = decode(await self.router.gather(self.client, self.database, search, context, at_leaders=True))
         if isinstance(page, ReplyError):
             raise CommandError(str(page))
         if PARTLY_ELSEWHERE.encode() in page[b"warning"]:

@@ -45,5 +45,5 @@ class Commands:
         if (run := _CATALOG.get(verb := command[0].lower())) is not None:
             return partial(run, CatalogCommand(self._host, self._router, client, client.database, client.user, command))
         if verb == b"ft.cursor":
-            return self._router.use_cursor(client, command)
+            return partial(self.cursors.use, client, command)
         return self._router.serve(client, command) if verb == b"ew.query" else self._router.read(client, command)

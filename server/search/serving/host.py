@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from everwrite.server.commands.resp.decoding import decode
+from everwrite.server.search.serving.permissions import KeysDenied
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from everwrite.api.database import Database
     from everwrite.server.commands.auth.directory import Directory
@@ -32,6 +34,7 @@ class SearchHost:
     Attributes:
         foreign_stores: Gives the store ids of other regions' nodes.
         is_running: Tells whether the node has started, and is not stopping.
+        is_finalized: Tells whether no node of release 0.6, which cannot stream a cursor, is in the cluster.
         has_caught_up: Tells whether the node is ready, apart from its indexes.
         review_leases: Announces a change of its willingness to lead.
         note_denial: Records that a client, as a user, was denied a key.
@@ -50,11 +53,21 @@ class SearchHost:
     pace: BackgroundPace
     foreign_stores: Callable[[], frozenset[int]]
     is_running: Callable[[], bool]
+    is_finalized: Callable[[], bool]
     has_caught_up: Callable[[], bool]
     review_leases: Callable[[], None]
     note_denial: Callable[[Client, bytes, bytes], None]
     index_bytes: int
     timeout_seconds: float
+
+    @contextmanager
+    def logging_denials(self, client: Client) -> Iterator[None]:
+        """Record a `KeysDenied` in the ACL log, and let it pass."""
+        try:
+            yield
+        except KeysDenied as denial:
+            self.note_denial(client, denial.user, denial.pattern)
+            raise
 
     async def put_index(self, client: Client, number: int, name: bytes, expected: bytes, record: bytes) -> bytes | None:
         """Run EW.PUTINDEX. Returns None, or the record that is there instead of `expected`. Raises `CommandError`."""

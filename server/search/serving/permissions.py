@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import DEFAULT, Selector, User
 from everwrite.server.commands.resp import glob
 from everwrite.server.commands.resp.arguments import CommandError, shown
-from everwrite.server.search.schema.definitions import Definition
+
+if TYPE_CHECKING:
+    from everwrite.server.search.schema.definitions import Definition
 
 __all__ = ["KeysDenied", "check_keys"]
 

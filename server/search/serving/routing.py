@@ -4,7 +4,6 @@ its reply waits until the writes that it may show are committed.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
@@ -13,18 +12,16 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 import trio
 
-from everwrite.server.commands.auth.rules import DEFAULT, READ
 from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.resp.arguments import OK, CommandError
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.search.messages import Answer, Context, Hit, Partial
+from everwrite.server.search.messages import Answer, Context
 from everwrite.server.search.querying.options import Options
-from everwrite.server.search.schema.words import Words, unsupported
 from everwrite.server.search.serving.cursors import Cursors
-from everwrite.server.search.serving.permissions import KeysDenied, check_keys
+from everwrite.server.search.serving.paging import CHUNK_BYTES, Pages
 from everwrite.server.search.serving.scheduler import UNCOMMITTED, Scheduler, Work
-from everwrite.server.search.serving.shard import Shard, ShardsDisagree, common_definition, merged_reply, merged_results
+from everwrite.server.search.serving.shard import Shard, ShardsDisagree, merged_reply
 from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
@@ -41,7 +38,7 @@ CALL_FACTOR: Final = 1.25
 # While the nodes differ in a definition or an alias.
 GATHER_ATTEMPTS: Final = 20
 GATHER_RETRY_SECONDS: Final = 0.02
-_READS: Final = ("ft.search", "ft.aggregate", "ft.tagvals", "ft.info")
+_READS: Final = ("ft.search", "ft.aggregate", "ft.cursor", "ft.tagvals", "ft.info")
 _UNSERVED: Final = b"-UNSERVED this node does not have all keys of these partitions\r\n"
 _DISAGREED: Final = b"-LOADING the index is being replaced; try again\r\n"
 _CONTEXT: Final = msgspec.msgpack.Decoder(Context)
@@ -53,7 +50,7 @@ class Router:
 
     def __init__(self, host: SearchHost, shard: Shard, scheduler: Scheduler) -> None:
         self._host, self._shard, self._scheduler = host, shard, scheduler
-        self.cursors = Cursors(scheduler.memory, time.monotonic)
+        self.cursors = Cursors(host, scheduler)
 
     def read(self, client: Client, command: list[bytes]) -> Outcome:
         """Begin FT.SEARCH, FT.AGGREGATE, FT.TAGVALS or FT.INFO."""
@@ -66,33 +63,14 @@ class Router:
         context = Context(client.user, client.protocol, seconds, b"", client.positions)
         at_leaders = host.frontend.level_of_client(client) > Level.ONE
         is_here = host.coordination.holds_all_keys and (not at_leaders or host.listings.leads_all)
-        is_here &= options is None or not options.cursor_count
+        gather = partial(self.gather, client, client.database, command, context, at_leaders=at_leaders)
+        if options is not None and options.cursor_count:
+            return partial(self.cursors.open, client, command, options, seconds, gather)
         # A leader that is rebuilding may hand over, and `gather` then asks its successor.
         if not is_here or context.positions is not None or (at_leaders and self._shard.is_warming_up):
-            return partial(self.gather, client, command, context, at_leaders=at_leaders)
+            return gather
         work = partial(self._reply, client, client.database, command, options, context, at_leaders)
         return self._submit(client, work, seconds)
-
-    def use_cursor(self, client: Client, command: list[bytes]) -> Outcome:
-        """Begin FT.CURSOR READ|DEL index cursor [COUNT count]."""
-        words = Words(command[1:], b"FT.CURSOR")
-        verb, owner = words.choice(("READ", "DEL")), (client.user or DEFAULT, client.database, words.take())
-        number = words.integer(0, 1 << 63)
-        count = words.integer(0, 1 << 63) if verb == "READ" and words.accept(b"COUNT") else 0
-        if words:
-            raise unsupported("option of FT.CURSOR", words.take())
-        if verb == "DEL":
-            self.cursors.delete(owner, number)
-            return encode(OK)
-        definition, users = self.cursors.definition_of(owner, number), self._host.directory.users
-        try:
-            # The user's rights may have changed since the query.
-            check_keys(users, client.user, [b"FT.AGGREGATE", owner[2]], client.database, definition, READ)
-        except KeysDenied as denial:
-            self._host.note_denial(client, denial.user, denial.pattern)
-            raise
-        steps = self.cursors.read(owner, number, count, client.protocol)
-        return self._submit(client, lambda _memory: steps, self._host.timeout_seconds)
 
     def _submit(self, client: Client, work: Work, seconds: float) -> bytes | None:
         done = partial(self._host.frontend.reply, client.id)
@@ -110,7 +88,8 @@ class Router:
     ) -> Steps[bytes]:
         commits = self._host.remote.commits
         before = commits.upto({}, 0) if at_leader else None
-        reply, _ = yield from self._logged(client, self._shard.answer(database, command, options, context, memory))
+        with self._host.logging_denials(client):
+            reply, _ = yield from self._shard.answer(database, command, options, context, memory)
         assert isinstance(reply, bytes)
         if not self._host.coordination.holds_all_keys:
             raise CommandError("UNAVAILABLE the ring has changed during the query; try again (required 1, alive 0)")
@@ -119,33 +98,29 @@ class Router:
             yield WAIT
         return reply if committed else UNCOMMITTED
 
-    def _logged(
-        self, client: Client, steps: Steps[tuple[bytes | Partial, list[Hit]]]
-    ) -> Steps[tuple[bytes | Partial, list[Hit]]]:
-        try:
-            return (yield from steps)
-        except KeysDenied as denial:
-            self._host.note_denial(client, denial.user, denial.pattern)
-            raise
-
-    async def gather(self, client: Client, command: list[bytes], context: Context, *, at_leaders: bool) -> bytes:
-        """Run a command at one node for each partition, and merge their answers."""
-        host, database = self._host, client.database
+    async def gather(
+        self,
+        client: Client,
+        database: int,
+        command: list[bytes],
+        context: Context,
+        pages: Pages | None = None,
+        *,
+        at_leaders: bool,
+    ) -> bytes:
+        """Run a command at one node for each partition, and merge their answers: into a reply, or into `pages`."""
+        host = self._host
 
         def request(partitions: bytes) -> list[bytes]:
-            return [
-                b"EW.QUERY",
-                msgspec.msgpack.encode(msgspec.structs.replace(context, partitions=partitions)),
-                *command,
-            ]
+            own = msgspec.structs.replace(context, partitions=partitions, after=pages and pages.after)
+            return [b"EW.QUERY", msgspec.msgpack.encode(own), *command]
 
         seconds = max(context.seconds * CALL_FACTOR, host.timeout_seconds)
         for attempt in range(GATHER_ATTEMPTS):
             if attempt:
                 await trio.sleep(GATHER_RETRY_SECONDS)
-            generation = self.cursors.generation
             replies = await host.listings.gather(request, seconds, at_leaders=at_leaders, database=database)
-            merge = partial(self._merge, client, command, context, replies, generation)
+            merge = partial(self._merge, client, command, context, replies, pages)
             if (reply := await self._scheduler.result(merge, seconds)) is not _DISAGREED:
                 break
         return reply
@@ -156,7 +131,7 @@ class Router:
         command: list[bytes],
         context: Context,
         replies: list[bytes],
-        generation: int,
+        pages: Pages | None,
         memory: Allowance,
     ) -> Steps[bytes]:
         host, partials = self._host, []
@@ -172,13 +147,11 @@ class Router:
             partials.append(answer.result)
             yield None
         try:
-            if (options := self._shard.options_of(command)) is None or not options.cursor_count:
-                return (yield from merged_reply(command, options, partials, context.protocol, memory))
-            results = yield from merged_results(options, partials, memory)
-            memory.add(-memory.used)  # the cursor counts its rows
-            owner = context.user or DEFAULT, client.database, command[1]
-            definition = common_definition(partials)
-            return (yield from self.cursors.open(owner, definition, options, results, context.protocol, generation))
+            if pages is not None:
+                yield from pages.add_chunk(partials, memory)
+                return encode(OK)
+            options = self._shard.options_of(command)
+            return (yield from merged_reply(command, options, partials, context.protocol, memory))
         except ShardsDisagree:
             return _DISAGREED
 
@@ -191,6 +164,8 @@ class Router:
             raise CommandError(f"ERR EW.QUERY: malformed context: {error}") from None
         if row is None or row.name not in _READS or not row.accepts(len(command)):
             raise CommandError("ERR EW.QUERY runs only the search commands that read")
+        if row.name == "ft.cursor":
+            return partial(self.cursors.use, client, command, context)
         work = partial(self._answer, client, client.database, command, context)
         if context.positions:
             return partial(self._in_session, work, context.positions, context.seconds)
@@ -207,15 +182,17 @@ class Router:
         serves = partial(self._host.coordination.serves_partitions, context.partitions)
         if not serves():
             return _UNSERVED
-        options = self._shard.options_of(command)
-        steps = self._logged(client, self._shard.answer(database, command, options, context, memory))
+        if (options := self._shard.options_of(command)) is not None and context.after is not None:
+            share = int.from_bytes(context.partitions).bit_count() / self._host.coordination.partitions or 1
+            options = msgspec.structs.replace(options, after=context.after, chunk_bytes=CHUNK_BYTES * share)
+        steps = self._shard.answer(database, command, options, context, memory)
         led = self._host.coordination.leadership.shown.tenure if self._shard.is_warming_up else 0
-        if (outcome := (yield from self._while_leading(led, steps) if led else steps)) is None:
+        with self._host.logging_denials(client):
+            outcome = yield from self._while_leading(led, steps) if led else steps
+        # A rebalance may have purged keys meanwhile.
+        if outcome is None or not serves():
             return _UNSERVED
         result, hits = outcome
-        # A rebalance may have purged keys meanwhile.
-        if not serves():
-            return _UNSERVED
         if (positions := context.positions) is not None:
             for start in range(0, len(hits), 128):
                 keys = [self._host.frontend.key_map.stored(database, hit.key) for hit in hits[start : start + 128]]

@@ -4,6 +4,7 @@ import os
 import signal
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import cycle
 
 import msgpack
 import pytest
@@ -45,6 +46,17 @@ def put(connection, *numbers):
     for number in numbers:
         pipeline.hset(f"d:{number}", mapping={"g": number % 3, "n": number})
     pipeline.execute()
+
+
+def paged(connections, steps, count):
+    """The numbers of the documents from a cursor, whose pages the connections read in turn."""
+    turns, numbers = cycle(connections), []
+    page, cursor = send(next(turns), f"FT.AGGREGATE i * LOAD 1 @n {steps} WITHCURSOR COUNT {count}")
+    while True:
+        numbers += [int(each[b"extra_attributes"][b"n"]) for each in page[b"results"]]
+        if not cursor:
+            return numbers
+        page, cursor = send(next(turns), f"FT.CURSOR READ i {cursor}")
 
 
 def assert_next_answer(connection, numbers, query="*"):
@@ -123,6 +135,9 @@ def test_failovers_and_a_restart(tmp_path):
             pipeline = each.pipeline(transaction=False).hset("d:0", "n", number)
             assert send(pipeline, f"FT.SEARCH i @n=={number}").execute()[1][b"total_results"] == 1
             assert [found(other) for other in clients] == [[number]] * 3
+        put(isolated, *range(1, 1200))
+        assert paged([*followers, isolated], "FILTER @n>8", 400) == sorted(range(9, 1200), key=str)
+        isolated.delete(*[f"d:{number}" for number in range(1, 1200)])
         for node in others:
             region.links.cut(old.name, node.name)
         pipeline = isolated.pipeline(transaction=False).hset("d:void", "n", 99)
@@ -157,6 +172,10 @@ def test_a_sharded_region(tmp_path):
                 assert (send(each, "FT.INFO i")[b"num_docs"], send(each, "FT._LIST")) == (200, [b"i"])
                 groups = send(each, "FT.AGGREGATE i * GROUPBY 1 @g REDUCE COUNT 0 AS c SORTBY 1 @g")[b"results"]
                 assert [row[b"extra_attributes"][b"c"] for row in groups] == [b"67", b"67", b"66"]
+        with ExitStack() as stack:
+            clients = [stack.enter_context(node.client()) for node in region.nodes]
+            assert paged(clients, "", 17) == sorted(range(200), key=str)
+            assert paged(clients[::-1], "SORTBY 2 @n DESC MAX 150", 17) == [*range(199, 49, -1)]
         send(one, "FT.ALIASADD current i")
         send(one, "FT.ALTER current SCHEMA ADD n AS label TAG")
         for node in region.nodes:

@@ -1,94 +1,236 @@
 """The cursors of FT.AGGREGATE."""
 
-import sys
+from contextlib import nullcontext
+from functools import partial
+from types import SimpleNamespace
 
+import hiredis
+import msgspec
 import pytest
+import trio
+from trio.testing import MockClock
 
+from everwrite.bindings import access
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.server.commands.resp.arguments import CommandError
-from everwrite.server.search.querying.options import parse_options
-from everwrite.server.search.schema.definitions import Definition
+from everwrite.server.commands.resp.resp import encode
+from everwrite.server.search.messages import Context, Partial
 from everwrite.server.search.serving import cursors
-from everwrite.server.search.serving.replies import Results
+from everwrite.server.search.serving.scheduler import Scheduler
 from everwrite.server.search.steps import Allowance
 from tests.cluster.processes import running_node
 from tests.support.differential import decode
-from tests.support.search import decoded, finish
+from tests.support.search import SHARES, decoded, encoded, finish
 from tests.support.serving import Peer
 
-OWNER = b"user", 0, b"i"
+KEYS = "LOAD 1 @__key"
 
 
-def opening(table, values, count=1, options=None):
-    options = options or parse_options([*b"FT.AGGREGATE i * WITHCURSOR COUNT".split(), b"%d" % count])
-    results = Results(len(values), [{b"n": each} for each in values], [])
-    return table.open(OWNER, Definition(), options, results, 2, table.generation)
+class Region:
+    """The cursors of two nodes, `a` and `b`. Queries run at `a`. The answers to the verbs in `lost` do not arrive."""
+
+    def __init__(self, searcher, *, sharded=False, chunk_bytes=20_000, pool_bytes=1 << 30, finalized=True):
+        self.searcher, self.shares, self.chunk_bytes = searcher, SHARES if sharded else [b""], chunk_bytes
+        self.clock, self.lost, self.fetches, self.before_fetch = MockClock(), set(), 0, lambda: None
+        self.scheduler = Scheduler(pool_bytes)
+        self.nodes = {name: cursors.Cursors(self._host(name, finalized), self.scheduler) for name in "ab"}
+
+    def _host(self, name, finalized):
+        return SimpleNamespace(
+            is_finalized=lambda: finalized,
+            coordination=SimpleNamespace(node=name, members=SimpleNamespace(names=[name, *{"a", "b"} - {name}])),
+            residency=self.searcher.gate,
+            directory=SimpleNamespace(users=self.searcher.users),
+            logging_denials=nullcontext,
+            remote=SimpleNamespace(ask=self._ask),
+            timeout_seconds=1,
+        )
+
+    async def _ask(self, node, _kind, text, _seconds, **_how):
+        (reader := hiredis.Reader()).feed(text)
+        _, context, *command = reader.gets()
+        reply = await self.nodes[node].use(_client(), command, msgspec.msgpack.decode(context, type=Context))
+        return SimpleNamespace(data=None if command[1] in self.lost else reply)
+
+    async def _fetch(self, command, pages):
+        self.fetches += 1
+        if error := self.before_fetch():
+            return error
+        shard, partials = self.searcher.shard, []
+        options = msgspec.structs.replace(shard.options_of(command), after=pages.after, chunk_bytes=self.chunk_bytes)
+        for share in self.shares:
+            found, _ = finish(shard.answer(0, command, options, Context(b"", 2, 1.0, share), Allowance()))
+            partials.append(msgspec.msgpack.decode(msgspec.msgpack.encode(found), type=Partial))
+        finish(pages.add_chunk(partials, Allowance()))
+        return b"+OK\r\n"
+
+    def _run(self, task):
+        async def main():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.scheduler.run)
+                try:
+                    reply = await task()
+                except CommandError as error:
+                    reply = encode(error.reply)
+                nursery.cancel_scope.cancel()
+            return reply
+
+        reply = decoded(trio.run(main, clock=self.clock))
+        return reply if isinstance(reply, list) else str(reply)
+
+    def open(self, steps=KEYS, cursor="COUNT 2"):
+        command = encoded(f"FT.AGGREGATE i * {steps} WITHCURSOR {cursor}".split())
+        options, fetch = self.searcher.shard.options_of(command), partial(self._fetch, command)
+        return self._run(partial(self.nodes["a"].open, _client(), command, options, 1.0, fetch))
+
+    def use(self, text, node="a", **client):
+        return self._run(partial(self.nodes[node].use, _client(**client), encoded(f"FT.CURSOR {text}".split())))
+
+    def expire(self):
+        async def expire():
+            self.nodes["a"].expire()
+
+        trio.run(expire, clock=self.clock)
+
+    def rest(self, reply):
+        """The rows of this page and of all later ones, which the nodes read in turn."""
+        (_, *rows), number = reply
+        while number:
+            (_, *more), number = self.use(f"READ i {number}", "ab"[len(rows) % 2])
+            rows += more
+        return rows
 
 
-def test_a_cursor_ends_with_its_rows_its_time_or_its_deletion(monkeypatch):
+def _client(**fields):
+    return SimpleNamespace(**{"user": b"", "database": 0, "protocol": 2, "closed": False} | fields)
+
+
+def keys_of(rows):
+    return [int(row[1][1:]) for row in rows]
+
+
+def fill(searcher, count=7):
+    searcher.create("SCHEMA n NUMERIC g TAG")
+    for number in range(count):
+        searcher.hset(f"k{number:03}", n=number * 7 % 11, **{"g": number % 4} if number % 5 else {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", [{}, {"sharded": True}, {"finalized": False}], ids=str)
+def test_the_pages_are_the_rows_of_the_query(searcher, how):
+    fill(searcher, 600)
+    for steps, is_streamed in {
+        KEYS: True,
+        "LOAD * APPLY @n+1 AS n FILTER @n>3 LIMIT 140 250": True,
+        f"{KEYS} LIMIT 3 550 FILTER @n>3 LIMIT 1 900": True,
+        f"{KEYS} APPLY @n+1 AS n FILTER @n>2 SORTBY 4 @g DESC @n ASC LIMIT 50 900 APPLY @n*2 AS m": True,
+        f"{KEYS} SORTBY 1 @n LIMIT 0 0": False,
+        f"ADDSCORES {KEYS} SORTBY 1 @__score MAX 500": False,
+        f"{KEYS} SORTBY 1 @n MAX 500 SORTBY 1 @g": False,
+        f"{KEYS} GROUPBY 1 @__key REDUCE COUNT 0 SORTBY 1 @__key MAX 500": False,
+    }.items():
+        region = Region(searcher, **how)
+        expected = searcher.run(*f"FT.AGGREGATE i * {steps}".split(), protocol=2)[1:]
+        assert region.rest(region.open(steps, "COUNT 97")) == expected, steps
+        assert (region.fetches > 1) == (is_streamed and "finalized" not in how), steps
+        assert region.scheduler.memory.used == 0
+
+
+@pytest.mark.parametrize("steps", [KEYS, f"{KEYS} SORTBY 1 @__key MAX 900"])
+def test_a_stream_holds_one_chunk_and_follows_writes(searcher, steps):
+    fill(searcher, 300)
+    region = Region(searcher)
+    first = region.open(steps, "COUNT 10")
+    assert first[0][0] == 300
+    assert region.scheduler.memory.used < 50_000
+    access.delete(searcher.store, b"k001")
+    access.delete(searcher.store, b"k250")
+    searcher.hset("k260", n=99)
+    searcher.create("SCHEMA n NUMERIC g TAG added TAG")
+    assert keys_of(region.rest(first)) == [*range(250), *range(251, 300)]
+
+
+def test_a_failed_chunk_can_be_read_again_but_not_from_another_index(searcher):
+    fill(searcher, 300)
+    region = Region(searcher)
+    _, number = region.open(cursor="COUNT 100")
+    region.before_fetch = lambda: b"-LOADING\r\n"
+    assert region.use(f"READ i {number}", "b") == region.open() == "LOADING"
+    region.before_fetch = lambda: None
+    assert keys_of(region.use(f"READ i {number}")[0][1:]) == [*range(100, 200)]
+    searcher.create("SCHEMA g TAG")
+    assert "has been replaced" in region.use(f"READ i {number}")
+    assert region.use(f"READ i {number}") == "Cursor not found"
+    assert region.scheduler.memory.used == 0
+
+
+@pytest.mark.parametrize(
+    ("lost", "node", "closed"), [(b"READ", "b", False), (None, "b", True), (None, "a", True)], ids=str
+)
+def test_a_cursor_does_not_continue_after_a_lost_page(searcher, lost, node, closed):
+    fill(searcher)
+    region = Region(searcher)
+    _, number = region.open()
+    region.lost = {lost}
+    assert closed or region.use(f"READ i {number}", node).startswith("UNAVAILABLE")
+    region.lost = set()
+    region.use(f"READ i {number}", node, closed=closed)
+    assert region.use(f"READ i {number}", "a") == region.use(f"READ i {number}", "b") == "Cursor not found"
+
+
+@pytest.mark.parametrize("node", ["a", "b"])
+def test_a_cursor_ends_with_its_rows_its_time_or_its_deletion(searcher, monkeypatch, node):
     monkeypatch.setattr(cursors, "CURSORS_MAX", 3)
-    now, pool = 0, Allowance()
-    table = cursors.Cursors(pool, lambda: now)
+    fill(searcher)
+    region = Region(searcher)
+    (page, finished), (_, idle), (_, deleted) = (region.open(cursor="COUNT 2 MAXIDLE 1000") for _ in range(3))
 
-    def opened():
-        options = parse_options(b"FT.AGGREGATE i * WITHCURSOR COUNT 2 MAXIDLE 1000".split())
-        return decoded(finish(opening(table, [b"%d" % n for n in range(7)], options=options)))
+    def read(options=""):
+        (_, *rows), following = region.use(f"READ i {finished} {options}", node)
+        return keys_of(rows), following
 
-    def read(number, count=0, owner=OWNER):
-        (_, *rows), following = decoded(finish(table.read(owner, number, count, 2)))
-        return "".join(value for _, value in rows), following
-
-    (page, finished), (_, idle), (_, deleted) = opened(), opened(), opened()
-    assert page == [7, ["n", "0"], ["n", "1"]]
-    with pytest.raises(CommandError, match="may have 3 cursors"):
-        opened()
-    with pytest.raises(CommandError, match="not found"):
-        read(finished, owner=(b"other", 0, b"i"))
-    table.delete(OWNER, deleted)
-    now = 0.9
-    assert read(finished) == ("23", finished)
-    now = 1.5
-    table.expire()
-    assert (read(finished, 1), read(finished, 9)) == (("4", finished), ("56", 0))
+    assert page == [7, ["__key", "k000"], ["__key", "k001"]]
+    assert "may have 3 cursors" in region.open()
+    assert region.open(cursor="COUNT 7")[1] == 0, "a single page needs no cursor"
+    assert region.use(f"READ i {finished}", node, user=b"other") == "Cursor not found"
+    assert region.use(f"READ other {finished}", node) == "Cursor not found"
+    assert "ACK" in region.use(f"ACK i {finished}", node)
+    assert [region.use(f"DEL i {deleted}", node) for _ in range(2)] == ["OK", "Cursor does not exist"]
+    region.clock.jump(0.9)
+    assert read() == ([2, 3], finished)
+    region.clock.jump(0.6)
+    assert (read("COUNT 1"), read("COUNT 9")) == (([4], finished), ([5, 6], 0))
     for number in (finished, idle, deleted):
-        with pytest.raises(CommandError, match="not found"):
-            read(number)
-    assert pool.used == 0
+        assert region.use(f"READ i {number}", node) == "Cursor not found"
+    region.expire()
+    assert region.scheduler.memory.used == 0
 
 
-@pytest.mark.parametrize(("reads", "steps"), [(False, 0), (False, 1), (False, 2), (False, 3), (True, 1), (True, 2)])
-def test_an_erasure_closes_a_cursor_that_is_in_use(reads, steps):
-    table = cursors.Cursors(pool := Allowance(), lambda: 0)
-    work = opening(table, [b"erased"] * 3)
-    if reads:
-        work = table.read(OWNER, decoded(finish(work))[1], 0, 2)
-    for _ in range(steps):
-        next(work)
-    table.expire(everything=True)
-    with pytest.raises(CommandError, match="an erasure has closed"):
-        finish(work)
-    assert pool.used == 0
-    assert decoded(finish(opening(table, [b"new"] * 2)))[1]
+@pytest.mark.parametrize("cause", ["erasure", "residency"])
+@pytest.mark.parametrize("reads", [False, True])
+def test_an_erasure_or_a_residency_rule_closes_a_cursor_that_is_in_use(searcher, cause, reads):
+    fill(searcher, 200)
+    region = Region(searcher)
+    work = partial(region.use, f"READ i {region.open(cursor='COUNT 100')[1]}", "b") if reads else region.open
+    region.before_fetch = {
+        "erasure": partial(region.nodes["a"].expire, everything=True),
+        "residency": partial(setattr, searcher.gate, "barred", KeyFilter([b"x"], [], lambda *keys: keys[2] == b"x")),
+    }[cause]
+    assert "has closed the cursor" in work()
+    assert region.scheduler.memory.used == 0
+    region.before_fetch = lambda: None
+    assert region.open()[1]
 
 
-def test_small_cursors_take_at_most_half_of_the_pool():
-    table = cursors.Cursors(pool := Allowance(most=2 << 20), lambda: 0)
-    values = [b"small", bytes(100_000)]
-    numbers = [decoded(finish(opening(table, values)))[1] for _ in range(10)]
-    with pytest.raises(CommandError, match=r"OVERLOADED .* 1 MiB"):
-        finish(opening(table, values))
-    assert 1_000_000 < pool.used <= 1 << 20
-    assert decoded(finish(opening(table, values, count=2)))[1] == 0, "a single page needs no cursor"
-    table.delete(OWNER, numbers[0])
-    assert decoded(finish(opening(table, values)))[1]
-
-
-def test_a_cursor_does_not_keep_its_parameters():
-    table, value = cursors.Cursors(Allowance(), lambda: 0), bytes(100_000)
-    references = sys.getrefcount(value)
-    options = parse_options([*b"FT.AGGREGATE i * WITHCURSOR COUNT 1 PARAMS 2 p".split(), value])
-    assert decoded(finish(opening(table, [b"a", b"b"], options=options)))[1]
-    del options
-    assert sys.getrefcount(value) == references
+def test_small_cursors_and_their_parameters_take_at_most_half_of_the_pool(searcher):
+    fill(searcher, 2)
+    region, steps = Region(searcher, pool_bytes=2 << 20), f"PARAMS 2 p {'x' * 100_000}"
+    numbers = [region.open(steps, "COUNT 1")[1] for _ in range(10)]
+    assert region.open(steps, "COUNT 1").startswith("OVERLOADED a node's cursors may hold 1 MiB")
+    assert 1_000_000 < region.scheduler.memory.used <= 1 << 20
+    assert region.open(steps, "COUNT 2")[1] == 0, "a single page needs no cursor"
+    region.use(f"DEL i {numbers[0]}")
+    assert region.open(steps, "COUNT 1")[1]
 
 
 @pytest.mark.slow
