@@ -261,3 +261,12 @@ def test_tail_reconnects_and_names_its_cursor(tmp_path, node):
     assert [each["op"] for each in map(json.loads, lines.splitlines())] == ["delete", "checkpoint"]
     refused = run_command("tail", "--cursor=x", address, cwd=tmp_path, check=False)
     assert (refused.returncode, "the cursor is invalid" in refused.stderr) == (1, True)
+
+
+def test_a_consumer_of_one_node_makes_all_retain_their_log(tmp_path):
+    with running_region(tmp_path, 3, "--durability=os") as region:
+        markers = [node.folder / "data" / "wal" / "unread" for node in region.nodes]
+        assert all(marker.exists() for marker in markers)
+        with everwrite.Client(f"{HOST}:{region.nodes[0].redis_port}", learn_nodes=False) as client:
+            client.watch()
+        eventually(lambda: not any(marker.exists() for marker in markers))
