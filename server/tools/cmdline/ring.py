@@ -27,7 +27,7 @@ __all__ = ["SPARES_NOTE", "ring", "traffic_lines"]
 LOOK_SECONDS = 0.5
 SILENCE_SECONDS_MAX = 30.0
 PIN_SECONDS = 60.0
-VOTERS_SECONDS = 3.0  # the asked node may learn of the new voters after the new ring
+VOTERS_SECONDS = 15.0  # the asked node may learn of the new voters after the new ring
 
 NODE = "NAME=HOST:PORT[,weight=N][,rack=NAME][,roles=ROLE+ROLE]"
 SPARES_NOTE = "Spares store nothing, so that all keys stay on one replica set: see `everwrite ring plan --spread`."
@@ -87,16 +87,17 @@ def plan(address: str, output: str, **changes: Any) -> None:
 def apply(address: str, output: str, wait: bool, **changes: Any) -> None:
     """Apply a change, and rebalance online."""
     found = call_node(address, "POST", "/v1/ring/apply", _body(**changes))
+    voting = []
     if wait:
         leaving = [node["name"] for node in found["nodes"] if node["leaving"] and node["alive"]]
         found = _wait(address, found)
-        if voting := _still_voting(address, found["region"], leaving):
-            click.echo(
-                f"warning: {', '.join(voting)} left the ring, but may still vote on the cluster configuration: "
-                "stop or restart no node until `everwrite status` is clean",
-                err=True,
-            )
+        voting = _still_voting(address, found["region"], leaving)
     click.echo(json.dumps(found, indent=2) if output == "json" else _ring_text(found))
+    if voting:
+        raise click.ClickException(
+            f"{', '.join(voting)} left the ring, but may still vote on the cluster configuration: "
+            "stop or restart no node until `everwrite status` is clean"
+        )
 
 
 @ring.command()

@@ -32,7 +32,7 @@ def test_a_node_that_keeps_an_older_ring_fails_the_wait(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("alive", "seconds", "configurations", "warns"),
+    ("alive", "seconds", "configurations", "fails"),
     [
         (True, -1, [{"voters": ["eu/a", "eu/b"]}], True),
         (True, 60, [{"voters": ["eu/a", "eu/b"]}, {"voters": ["eu/a", "us/b"]}], False),
@@ -42,13 +42,12 @@ def test_a_node_that_keeps_an_older_ring_fails_the_wait(monkeypatch):
     ],
     ids=["kept", "dropped late", "no answer", "no voters", "dead node"],
 )
-def test_a_removed_node_that_keeps_its_vote_is_named(monkeypatch, alive, seconds, configurations, warns):
+def test_a_removed_node_that_keeps_its_vote_fails_the_wait(monkeypatch, alive, seconds, configurations, fails):
     nodes = [{"name": "a", "leaving": False, "alive": True}, {"name": "b", "leaving": True, "alive": alive}]
     answers = [MOVING | {"nodes": nodes}, DONE | {"region": "eu"}, *configurations]
     monkeypatch.setattr(ring, "call_node", Mock(side_effect=answers))
     monkeypatch.setattr(ring, "LOOK_SECONDS", 0)
     monkeypatch.setattr(ring, "VOTERS_SECONDS", seconds)
     result = CliRunner().invoke(ring.apply, ["--remove=b", "--wait", "--output=json"], catch_exceptions=False)
-    assert result.exit_code == 0
-    assert ("warning: b left the ring, but may still vote" in result.stderr) == warns
+    assert (result.exit_code, "b left the ring, but may still vote" in result.stderr) == (int(fails), fails)
     assert ring.call_node.call_count == len(answers)
