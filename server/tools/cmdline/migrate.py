@@ -30,7 +30,9 @@ __all__ = ["migrate"]
     "--exchange", type=click.Path(path_type=Path, file_okay=False), metavar="DIRECTORY",
     help="Where the nodes of a sharded cluster leave keys for each other.",
 )  # fmt: skip
-@click.option("--cancel", is_flag=True, help="Keep the old rule; only while no node of the cluster has finished.")
+@click.option(
+    "--cancel", is_flag=True, help="Keep the old rule. It needs all nodes too, and fails once one has imported."
+)
 @output_option
 def migrate(
     paths: tuple[Path, ...],
@@ -59,7 +61,7 @@ def migrate(
         if defaulted and any(store.placement.slots for store in stores):
             rule = "slots"
         if cancel:
-            results = [placement_migration.Migration(store, exchange).cancel() for store in stores]
+            results = placement_migration.cancel(stores, exchange)
         else:
             prefixes = [*map(os.fsencode, pins), *map(database_pin, databases)]
             prefixes += scope_pins(prefixes, newest_in(stores[0]).settings)
@@ -70,9 +72,8 @@ def migrate(
         if output == "json":
             click.echo(json.dumps(asdict(each)))
         elif each.waits_for:
-            click.echo(
-                f"{each.node}: exported; repeat when {exchange} has the current files of {', '.join(each.waits_for)}"
-            )
+            step, others = "withdrawn" if cancel else "exported", ", ".join(each.waits_for)
+            click.echo(f"{each.node}: {step}; repeat when {exchange} has the current files of {others}")
         else:
             click.echo(f"{each.node}: places keys by {each.placement}")
     if any(each.waits_for for each in results):

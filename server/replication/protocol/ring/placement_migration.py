@@ -6,6 +6,9 @@ purges the keys that it will not. All regions take part because a node's applied
 its streams filtered out: only with every copy of a key does it have all that the vector claims.
 
 Each step is idempotent, and the `PlacementState` in IDENTITY keeps a node from starting between them.
+
+To cancel, each node replaces its export by a *withdrawal*, whose target is the old rule. It may start once it has the
+withdrawals of all data nodes, which proves that none has imported.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from everwrite.server.replication.protocol.ring.ring_recovery import ring_traces
 from everwrite.server.replication.protocol.system_entries import FilledEntry
 from everwrite.util.quantities import plural
 
-__all__ = ["Migrated", "Migration", "migrate"]
+__all__ = ["Migrated", "Migration", "cancel", "migrate"]
 
 _LEAVES: Final = range(1 << 14)
 _KEYS_AT_ONCE: Final = 1000
@@ -46,7 +49,7 @@ _MIGRATING: Final = b"placement/migrating"
 
 @dataclass(frozen=True)
 class Migrated:
-    """The outcome for one node: its rule now, and the nodes whose exports it still needs (none: it can start)."""
+    """The outcome for one node: its rule now, and the nodes whose files it still needs (none: it can start)."""
 
     path: str
     node: str
@@ -74,6 +77,14 @@ def migrate(
     for node, rule in zip(nodes, rules, strict=True):
         node.export(rule)
     return [node.finish(rule) for node, rule in zip(nodes, rules, strict=True)]
+
+
+def cancel(stores: Sequence[Database], directory: Path | None) -> list[Migrated]:
+    """Keep the old rule, as far as the withdrawals in `directory` allow. Raises as `migrate`, also after an import."""
+    nodes = [Migration(store, directory) for store in stores]
+    for node in nodes:
+        node.withdraw()
+    return [node.finish_withdrawal() for node in nodes]
 
 
 class Migration:
@@ -176,13 +187,24 @@ class Migration:
             store.system_set(_MIGRATING, b"%012x" % store.store_id)
             store.durable_vector_now()
             store.set_placement(store.placement, PlacementState.EXPORTED)
-        elif file.exists() and file.header().target == rule.encode():
+        elif (target := file.header().target if file.exists() else None) == rule.encode():
             return
-        header = Header(
-            self.node, tuple(sorted(self._members)), store.placement.encode(), rule.encode(), self._epochs,
+        elif target == store.placement.encode() and not any(
+            self._file(n).imported(rule.encode()) for n in self._members
+        ):
+            # Other nodes may be running with the old rule by now.
+            raise ConfigError(
+                f"{store.path}: the migration is being cancelled. Repeat --cancel until it succeeds; or, if a node has "
+                f"begun to import, copy its file *.imported to {self._directory}"
+            )
+        file.write(self._header(rule), self._moving_states(rule))
+
+    def _header(self, target: PlacementRule) -> Header:
+        store = self._store
+        return Header(
+            self.node, tuple(sorted(self._members)), store.placement.encode(), target.encode(), self._epochs,
             store.origin, store.applied.get(store.origin, 0),
         )  # fmt: skip
-        file.write(header, self._moving_states(rule))
 
     def finish(self, rule: PlacementRule) -> Migrated:
         """Switch to `rule` if all exports are present; otherwise report which are missing."""
@@ -194,26 +216,36 @@ class Migration:
                 self._import(rule, exports)
                 self._release()
         elif store.placement == rule and self._state is PlacementState.EXPORTED:
-            self.cancel()
+            self.withdraw()
+            return self.finish_withdrawal()
         else:
             store.set_placement(rule)
         return Migrated(str(store.path), self.node, str(store.placement), tuple(missing))
 
-    def cancel(self) -> Migrated:
-        """Let a node that has only exported start again with its old rule. Raises `ConfigError` if it is too late."""
-        store = self._store
+    def withdraw(self) -> None:
+        """Promise not to import. Raises `ConfigError` if a node is known to have begun."""
+        store, exported = self._store, self._state is PlacementState.EXPORTED
         if self._state is PlacementState.IMPORTING:
             raise ConfigError(f"{store.path}: it has begun to import, so the migration can only be finished")
+        if exported and self._directory is None:
+            raise ConfigError(f"{store.path}: name the migration's directory with --exchange")
+        if self._directory is None or not (self._sharded and self._held):
+            return
+        own = self._file(self.node)
+        target = own.header().target if own.exists() else None
+        if done := sorted(node for node in self._members if self._file(node).imported(target)):
+            raise ConfigError(f"{', '.join(done)} began to import, so the migration can only be finished")
+        own.write(self._header(store.placement), ())
+
+    def finish_withdrawal(self) -> Migrated:
+        """Let the node start with its old rule if all have withdrawn; otherwise report which have not."""
+        store, missing = self._store, []
         if self._state is PlacementState.EXPORTED:
-            if self._directory is None:
-                raise ConfigError(f"{store.path}: name the migration's directory with --exchange")
-            own = self._file(self.node)
-            target = own.header().target if own.exists() else None
-            if done := sorted(node for node in self._members if self._file(node).imported(target)):
-                raise ConfigError(f"{', '.join(done)} began to import, so the migration can only be finished")
-            own.remove()
-            self._release()
-        return Migrated(str(store.path), self.node, str(store.placement), ())
+            kept, headers = store.placement.encode(), self._headers()
+            missing = [node for node, each in headers.items() if each is None or {each.source, each.target} != {kept}]
+            if not missing:
+                self._release()
+        return Migrated(str(store.path), self.node, str(store.placement), tuple(missing))
 
     def _file(self, node: str) -> ExchangeFile:
         assert self._directory is not None, "check_ready requires a directory"
@@ -247,17 +279,22 @@ class Migration:
                         yield partition.to_bytes(2, "little") + encode_batch(STATES, [], len(group), as_body(group))
 
     def _exports(self, rule: PlacementRule) -> tuple[list[ExchangeFile], list[str]]:
-        """The checked exports of all data nodes that any of them knows, and the nodes whose exports are missing."""
+        """The checked exports of all data nodes, and the nodes whose exports are missing."""
+        found = self._headers()
+        headers = {node: header for node, header in found.items() if header is not None}
+        for node, header in headers.items():
+            self._check_export(node, header, rule, headers.get(self.node, header).source)
+        return [self._file(node) for node in headers], sorted(found.keys() - headers.keys())
+
+    def _headers(self) -> dict[str, Header | None]:
+        """The `_current_header` of each data node that any of them knows, sorted."""
         found: dict[str, Header | None] = {}
         pending = self._members | {self.node}
         while pending:
             node = pending.pop()
             header = found[node] = self._current_header(node)
             pending |= set(header.members if header is not None else ()) - found.keys()
-        headers = {node: header for node, header in sorted(found.items()) if header is not None}
-        for node, header in headers.items():
-            self._check_export(node, header, rule, headers.get(self.node, header).source)
-        return [self._file(node) for node in headers], sorted(found.keys() - headers.keys())
+        return {node: found[node] for node in sorted(found)}
 
     def _current_header(self, node: str) -> Header | None:
         """None if the node's export is missing, or left over from before the node last ran."""

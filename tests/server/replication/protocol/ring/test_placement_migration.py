@@ -19,7 +19,7 @@ from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.leaf_scan import finished, scan_portions
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import partitions_in
-from everwrite.server.replication.protocol.ring.placement_migration import Migrated, Migration, migrate
+from everwrite.server.replication.protocol.ring.placement_migration import Migrated, cancel, migrate
 from tests.support.bootstrap import BITS
 from tests.support.placement import PlacedNetwork, PlacedNode
 
@@ -249,8 +249,15 @@ def test_wrong_exports_are_refused_and_a_migration_can_be_cancelled() -> None:
         migrate([first.store], None)
     assert run(network)[0].waits_for == tuple(f"us/{name}-0" for name in SHARDED[1:])
     outdated = second.files.read_file(path)
+    assert cancel([first.store], EXCHANGE)[0].waits_for == tuple(f"us/{name}-0" for name in SHARDED[1:])
+    with pytest.raises(ConfigError, match="is being cancelled"):
+        migrate([first.store], EXCHANGE)
     for node in network.nodes.values():
-        assert Migration(node.store, EXCHANGE).cancel().placement == "whole-key"
+        cancel([node.store], EXCHANGE)
+    copy_exports(network)
+    for node in network.nodes.values():
+        [kept] = cancel([node.store], EXCHANGE)
+        assert (kept.placement, kept.waits_for) == ("whole-key", ())
     start(network)
     write(network, 1)
     replicate(network)
@@ -274,10 +281,19 @@ def test_wrong_exports_are_refused_and_a_migration_can_be_cancelled() -> None:
         assert first.store.placement == WHOLE_KEY
     copy_exports(network)
     migrate([first.store], EXCHANGE)
-    marker = EXCHANGE / "us@us-a-0.imported"
-    second.files.replace_file(marker, first.files.read_file(marker))
     with pytest.raises(ConfigError, match="us/us-a-0 began to import"):
-        Migration(second.store, EXCHANGE).cancel()
+        cancel([first.store], EXCHANGE)
+    # The others have not heard of that, and must not start with the old rule.
+    for _ in range(2):
+        left = [cancel([node.store], EXCHANGE)[0].waits_for for node in network.nodes.values() if node is not first]
+        copy_exports(network)
+    assert set(left) == {("us/us-a-0",)}
+    marker = EXCHANGE / "us@us-a-0.imported"
+    for node in network.nodes.values():
+        node.files.replace_file(marker, first.files.read_file(marker))
+        with suppress(ConfigError):
+            migrate([node.store], EXCHANGE)
+    copy_exports(network)
     run(network)
     start(network)
     check(network, 1)
