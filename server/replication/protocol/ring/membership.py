@@ -42,6 +42,7 @@ from everwrite.util.quantities import plural
 __all__ = ["Link", "Membership", "NodeState", "RingSetup"]
 
 Link = Receiver | Sender
+_VOTED: Final = b"ring-voted/%012x"
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,9 +139,11 @@ class Membership:
         votes = setup.votes.load() if setup.votes is not None else None
         # After a rollback, until the peers have told what this node may have voted for.
         self.lacks_votes: Final = lacks_votes
-        self._register = Register(
-            identity.node, votes, self.vote_saves.save, self._send_vote, self._chosen, rng, lacks_votes
+        self._register: Register[Ring] = Register(
+            identity.node, votes, self._save_votes, self._send_vote, self._chosen, rng, lacks_votes
         )
+        if votes is None and (forgotten := self._voted_epoch()):
+            self._register.abstain(forgotten)
         self._driver = Driver(identity.node, self._register.propose, setup.moves_at_once)
         # The nodes of this region that vote on the cluster configuration.
         self.config_voters: Collection[str] = ()
@@ -412,6 +415,17 @@ class Membership:
             if link is not None and link.session.hello is not None and peer.node is not None:
                 heard.add(peer.node)
         return heard
+
+    def _voted_epoch(self) -> int:
+        """The highest epoch for which the store shows a vote. It reveals the loss of the vote file and its mirror."""
+        store = self.database
+        return 0 if store is None else int(store.system_get(_VOTED % store.store_id) or 0)
+
+    def _save_votes(self, votes: bytes) -> None:
+        self.vote_saves.save(votes)
+        if (store := self.database) is not None and (epoch := self._register.bound_epoch) > self._voted_epoch():
+            with suppress(ReadOnlyError):
+                store.system_set(_VOTED % store.store_id, b"%d" % epoch, wait=False)
 
     def _send_vote(self, node: str, payload: bytes) -> None:
         if self.vote_saves.durable:

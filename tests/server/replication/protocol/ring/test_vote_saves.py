@@ -61,3 +61,23 @@ def test_no_ring_is_chosen_while_votes_cannot_be_saved(members, monkeypatch):
         assert not any(messages(node, RingVote) for node in others)
     network.run_until(lambda: request.done)
     assert request.error is None
+
+
+@pytest.mark.parametrize("loses_votes", [False, True])
+def test_a_node_that_has_lost_its_votes_gives_none_for_that_ring(loses_votes):
+    network = FillingNetwork(3, 3)
+    first, second, third = network.alive()
+    network.join("us-d")
+    third.halt()
+    _, effects = first.replicator.change_ring(network.now, ADD)
+    first.perform(effects)
+    network.run_until(second.votes.load)
+    second.store.commit()
+    second.halt()
+    if loses_votes:
+        second.votes = RingMemory()
+    second.boot()
+    network.run(5.0)
+    assert (first.ring.epoch == 1, second.votes.load() is None) == (loses_votes, loses_votes)
+    third.boot()
+    network.run_until(lambda: second.ring.epoch > 1 and second.votes.load())
