@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
-
-import msgspec
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, User
@@ -136,13 +133,7 @@ class Shard:
     ) -> Steps[Partial]:
         indexes, began, found = self._indexes, self._indexes.clock(), None
         deadline, soft_deadline = began + context.seconds * CATCH_UP_PART, began + context.seconds * SOFT_CATCH_UP_PART
-        needs_added, uses_added = _use_of_added_fields(entry, options, plan)
-        if uses_added and not needs_added:
-            yield from indexes.catch_up(entry, soft_deadline, soft_deadline, whole_schema=True)
-            try:
-                plan = _without_added_fields(entry, options, plan)
-            except CommandError:
-                needs_added = True
+        needs_added = _uses_added_fields(entry, options, plan)
         for _ in range(ATTEMPTS):
             is_complete = yield from indexes.catch_up(
                 entry, deadline, soft_deadline, context.positions, whole_schema=needs_added
@@ -210,21 +201,12 @@ class Shard:
         return (mask, bits, placement, edges, barred and barred.encode()), includes
 
 
-def _use_of_added_fields(entry: Entry, options: Options, plan: Plan) -> tuple[bool, bool]:
-    """Of the fields that are still being indexed: whether a term can match only in them, and whether it uses any."""
+def _uses_added_fields(entry: Entry, options: Options, plan: Plan) -> bool:
+    """Whether a query uses a field that is still being indexed."""
     if entry.indexer is None or not (missing := entry.indexer.missing_fields):
-        return False, False
+        return False
     sources = [options.sort_by, options.tag_field, *(plan.mirrored or {}).values()]
-    terms = [*fields_in(plan.query.filter), *fields_in(plan.query.knn), *[(each,) for each in sources]]
-    return any(each and missing.issuperset(each) for each in terms), any(map(missing.intersection, terms))
-
-
-def _without_added_fields(entry: Entry, options: Options, plan: Plan) -> Plan:
-    """A plan that matches only the fields that all documents have in the index. Raises `CommandError`."""
-    missing = entry.indexer.missing_fields if entry.indexer is not None else ()
-    fields = {name: field for name, field in entry.definition.fields.items() if name not in missing}
-    earlier = plan_of(options, dataclasses.replace(entry.definition, fields=fields), {})
-    return msgspec.structs.replace(plan, query=earlier.query)
+    return any(map(missing.intersection, [*fields_in(plan.query.filter), *fields_in(plan.query.knn), sources]))
 
 
 def merged_reply(

@@ -26,9 +26,8 @@ def test_queries_go_on_while_added_fields_are_indexed(searcher):
         return [each["id"] for each in reply["results"]], bool(reply["warning"])
 
     assert ask("@g:{tag599}") == (["k0599", "y"], False)
-    # A word without a field is looked up in the earlier fields, also in documents that have the added one indexed.
-    assert (ask("dog"), ask("cow")) == ((["z"], False), ([], False))
-    for words in (["@n>=599"], ["@t:dog", "SORTBY", "u"]):
+    assert ask("@t:dog") == (["z"], False)
+    for words in (["cat"], ["cow"], ["@n>=599"], ["@t:dog", "SORTBY", "u"]):
         with pytest.raises(CommandError, match="LOADING"):
             ask(*words)
     assert searcher.hurried("FT.INFO", "i")["indexing"] == 1
