@@ -225,6 +225,27 @@ cdef int _has_redis_hash(Keyspace keys, Slice key, bint if_empty) noexcept nogil
     return status if status < 0 else keys.element.size != 0
 
 
+cdef enum:
+    OWN_HASH = 1
+    REDIS_HASH = 2
+
+
+cdef int _add_hashes(Keyspace keys, const Slice* names, size_t count, int hashes) noexcept nogil:
+    """Add the sketches' hash functions to a bit mask, or return an error. A union of both would count items twice."""
+    cdef size_t i
+    cdef int status
+    for i in range(count):
+        if (status := _has_redis_hash(keys, names[i], False)) > 0:
+            hashes |= REDIS_HASH
+        elif status == 0 and (status := _has_redis_hash(keys, names[i], True)) == 0:
+            hashes |= OWN_HASH
+        if status < 0:
+            return status
+    if hashes == OWN_HASH | REDIS_HASH:
+        return Status.ERR_WRONG_TYPE
+    return hashes
+
+
 cdef uint64_t _redis_hash(Slice item) noexcept nogil:
     """MurmurHash64A (Appleby), with the seed of Redis's sketches."""
     cdef uint64_t factor = 0xc6a4a7935bd1e995ULL, word
@@ -333,6 +354,8 @@ cdef class Sketches:
             if cached.low == estimate.low and cached.high == estimate.high and cached.store == estimate.store:
                 items[0] = cached.items
                 return Status.OK
+        else:
+            status = _add_hashes(self.keys, names, count, 0)
         for i in range(count):
             if status >= 0:
                 status = self._collect(names[i])
@@ -346,15 +369,16 @@ cdef class Sketches:
 
     cdef int merge(self, Slice key, const Slice* sources, size_t count, bint* grew) noexcept nogil:
         cdef size_t i
-        cdef int status = Status.OK
-        cdef bint redis_hash = False
+        cdef int status = _add_hashes(self.keys, sources, count, 0)
+        if status >= 0:
+            status = _add_hashes(self.keys, &key, 1, status)
+        cdef bint redis_hash = status == REDIS_HASH
         grew[0] = False
         for i in range(count):
-            if status >= 0 and (status := _has_redis_hash(self.keys, sources[i], False)) >= 0:
-                redis_hash |= status
+            if status >= 0:
                 status = self._collect(sources[i])
-        if status >= 0 and (status := _has_redis_hash(self.keys, key, redis_hash)) >= 0:
-            status = _write_groups(self, key, status, 0, SKETCH_GROUPS, grew)
+        if status >= 0:
+            status = _write_groups(self, key, redis_hash, 0, SKETCH_GROUPS, grew)
         self._forget()
         return status
 

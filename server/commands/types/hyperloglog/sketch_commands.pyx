@@ -22,6 +22,9 @@ cdef void _reply_failure(Store store, Call* call, int status) noexcept nogil:
             break
     if kind == KIND_STRING:
         reply_error(call.reply, b"WRONGTYPE Key is not a valid HyperLogLog string value.")
+    elif status == Status.ERR_WRONG_TYPE and (kind == 0 or kind == KIND_HYPERLOGLOG):
+        reply_error(call.reply, b"WRONGTYPE the HyperLogLogs have different hash functions, so their union would "
+                    b"count common items twice: count them separately")
     else:
         reply_status(call.reply, status)
 

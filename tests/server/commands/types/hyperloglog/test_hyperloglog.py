@@ -52,4 +52,8 @@ def test_a_sketch_keeps_its_hash_function(tmp_path):
             assert not any(
                 node("pfadd", key, *items) for key in (name, "merged", "copied", "restored", f"{name} loaded")
             )
-        assert node("pfcount", "own", "redis") > 550
+        count = node("pfcount", "own")
+        for words in ("pfcount own redis", "pfmerge own redis", "pfmerge redis own", "pfmerge new own none redis"):
+            assert "different hash functions" in str(node(*words.split()))
+        node.run("pfadd empty")
+        assert node("pfcount", "own", "empty", "new") == count
