@@ -65,6 +65,7 @@ from everwrite.server.replication.protocol.version_file import load_version
 from everwrite.server.replication.replicator.background_pace import Throttle
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
 from everwrite.server.runtime.subsystems.admin import assemble_admin
+from everwrite.server.runtime.subsystems.causality import Causality
 from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
 from everwrite.server.runtime.subsystems.conflicts import Conflicts, open_journal
 from everwrite.server.runtime.subsystems.core import Core
@@ -146,9 +147,8 @@ class Node:
         self.failover = failover = Failover(self, core, redis, messaging, routing, multi_node, regions)
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         conflicts.follow_policies()
-        self.intake = intake = assemble_intake(
-            core, redis, messaging, routing, multi_node, failover.health.recovering_from
-        )
+        self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node)
+        self.causality = Causality(core, redis, messaging, routing, intake.sessions, failover.health.recovering_from)
         assemble_admin(core, redis, routing, regions, failover)  # before discovery, which overrides the role in INFO
         self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
         self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
@@ -346,7 +346,7 @@ class Node:
             self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
             *self.web.transfers.runners,
             self.core.healer, self.web.scrubber, self.web.repairs, conflicts.lost_overrides, failover.full_disks,
-            failover.witness,
+            failover.witness, self.causality.messages,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 
@@ -376,6 +376,7 @@ class Node:
             self._raise_failure()
         self.core.clock.check()
         self.core.healer.poll()
+        self.causality.whole_reads.review()
         self.redis.access.review()
         self.store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
         self._peering.sweep_waits()

@@ -1,6 +1,7 @@
-"""What clients see around a partition: a resync and the feed's lost changes; and a flush beside a home."""
+"""What clients see around a partition: a resync, messages, the feed's lost changes, a restore; and a flush."""
 
 import os
+from contextlib import ExitStack
 from functools import partial
 
 from everwrite.feed.events import unpack
@@ -8,21 +9,37 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused
 from tests.combination.findings import until
 from tests.combination.network import Speed
+from tests.combination.tables.data import SCOPES
 
 DATABASE = 14  # no lane has it
 # In key order, the pages lie between the two halves of each transaction.
 PAIRS = [(f"account:{number}", f"savings:{number}") for number in range(20)]
 KEYS = [key for pair in PAIRS for key in pair]
 PAGES = [f"page:{number}" for number in range(300)]
+ADD_UP = "return redis.call('GET', KEYS[1] or ARGV[2]) + redis.call('GET', ARGV[1])"
 
 
 def is_possible(shape):
     return shape.regions > 1 and shape.direct and not (shape.mixed or shape.was_sharded)
 
 
-def _links_of(cluster, region):
+def links_of(cluster, region):
     near, far = ([node for node in cluster.nodes if (node.region == region) == side] for side in (False, True))
     return {pair for a in near for b in far for pair in ((a.name, b.name), (b.name, a.name))}
+
+
+def _totals(connection):
+    """Each way of reading has a pair of its own, since it fetches that pair's keys."""
+    separate, several, queued, undeclared, declared_one, writing = PAIRS[:6]
+    # The transfer may arrive between the two reads.
+    if (first := int(connection.call("GET", separate[0]))) == 70:
+        yield first + int(connection.call("GET", separate[1]))
+    yield sum(map(int, connection.call("MGET", *several)))
+    yield sum(map(int, connection.pipeline([("MULTI",), *(("GET", key) for key in queued), ("EXEC",)])[-1]))
+    yield connection.call("EVAL_RO", ADD_UP, 0, *undeclared)
+    yield connection.call("EVAL_RO", ADD_UP, 1, *declared_one)
+    commands = [("MULTI",), ("DEL", "absent"), *(("GET", key) for key in writing), ("EXEC",)]
+    yield sum(map(int, connection.pipeline(commands)[-1][1:]))
 
 
 def totals_in_a_resync(cluster, region):
@@ -33,23 +50,22 @@ def totals_in_a_resync(cluster, region):
         found = []
         for node in cluster.up(region):
             with Connection(node, DATABASE) as connection:
-                first, last = connection.pipeline([("MULTI",), *(("GET", key) for key in PAIRS[0]), ("EXEC",)])[-1]
-                found = [*map(int, connection.call("MGET", *KEYS))]
-                totals.update(map(sum, zip(found[::2], found[1::2], strict=True)), [int(first) + int(last)])
-                if connection.call("GET", PAGES[-1]) is None or connection.call("GET", KEYS[-1]) != b"130":
-                    found = []
+                totals.update(_totals(connection))
+                if connection.call("DBSIZE") >= size:
+                    found = [*map(int, connection.call("MGET", *KEYS))]
         return found == [70, 130] * len(PAIRS)
 
     here("MSET", *(word for key in KEYS for word in (key, 100)))
     until(lambda: cluster.command(region, DATABASE, "EXISTS", *KEYS) == len(KEYS), "the accounts replicate")
-    cluster.network.block(links := _links_of(cluster, region))
+    size = cluster.command(region, DATABASE, "DBSIZE") + len(PAGES)
+    cluster.network.block(links := links_of(cluster, region))
     with Connection(cluster.first_up(FIRST_REGION), DATABASE) as connection:
         for account, savings in PAIRS:
             connection.pipeline([("MULTI",), ("DECRBY", account, 30), ("INCRBY", savings, 30), ("EXEC",)])
         connection.pipeline([("SET", page, os.urandom(5000)) for page in PAGES])
     for node in cluster.nodes:
         if node.region != region:
-            until(partial(_cut_log, node), "the log is cut")
+            until(partial(cut_log, node), "the log is cut")
     cluster.network.heal(reset=True)
     cluster.network.throttle(links, Speed(0.005, 1_000_000))
     until(has_transfers, "the transfers arrive")
@@ -59,9 +75,44 @@ def totals_in_a_resync(cluster, region):
     return totals
 
 
-def _cut_log(node):
+def cut_log(node):
     with Connection(node, DATABASE, "ONE") as connection:
         return connection.call("EXISTS", PAGES[-1]) and connection.call("EW.COMPACT", "TRUNCATE")
+
+
+def reads_after_messages(cluster, region):
+    """What each node of `region` reads on hearing of a write that is behind a backlog. Each reads b"new"."""
+    here, found = partial(cluster.command, FIRST_REGION, DATABASE), set()
+    with ExitStack() as opened:
+        subscribers = [opened.enter_context(Connection(node, DATABASE)) for node in cluster.up(region)]
+        for subscriber in subscribers:
+            subscriber.call("SUBSCRIBE", "invalidations")
+        with Connection(cluster.up(FIRST_REGION)[-1], DATABASE) as writer:
+            until(lambda: writer.call("PUBSUB", "NUMSUB", "invalidations")[1] == len(subscribers), "they subscribe")
+            cluster.network.throttle(links_of(cluster, region), Speed(0.005, 1_000_000))
+            writer.pipeline([("SET", page, os.urandom(15_000)) for page in PAGES])
+            writer.call("SET", "cached", "new")
+            writer.call("PUBLISH", "invalidations", "cached")
+        for subscriber in subscribers:
+            with Connection(subscriber.node, DATABASE) as reader:
+                found.add(reader.call("GET", subscriber.receive()[2]))
+    cluster.network.heal(reset=False)
+    here("DEL", "cached", *PAGES)
+    until(lambda: not cluster.command(region, DATABASE, "EXISTS", "cached", *PAGES), "the keys go")
+    return found
+
+
+def counts_around_a_restore(cluster, region):
+    """A regional counter before and after `region` is restored without its stand-in. It counts 1, 2."""
+    there = partial(cluster.command, region, SCOPES["regional"].database)
+    cluster.must("region", "drain", region, f"--to={FIRST_REGION}", at=FIRST_REGION)
+    counts = [there("INCR", "restored")]
+    cluster.network.block(links_of(cluster, region))
+    cluster.must("region", "restore", region, at=region)
+    counts.append(there("INCR", "restored"))
+    cluster.network.heal(reset=True)
+    there("DEL", "restored")
+    return counts
 
 
 def feed_without_a_change(cluster, region):
@@ -69,7 +120,7 @@ def feed_without_a_change(cluster, region):
     changes = "EW.CHANGES", "PREFIX", "unreplicated", "FORMAT", "MSGPACK", "BLOCK", 1000, "CURSOR"
     there = partial(cluster.command, region, DATABASE)
     cursor = there(*changes, "")[0]
-    cluster.network.block(_links_of(cluster, region))
+    cluster.network.block(links_of(cluster, region))
     there("SET", "unreplicated", 1)
     cursor = until(lambda: unpack((page := there(*changes, cursor))[1]) and page[0], "the feed has the change")
     events = unpack(cluster.command(FIRST_REGION, DATABASE, *changes, cursor)[1])
@@ -99,6 +150,7 @@ def partition(run, rng, fault):
     for check, wanted, guarantee in (
         (flush_beside_a_home, (True, 1), "a flush in a transaction respects homes"),
         (feed_without_a_change, "snapshot_begin", "the feed takes back lost changes"),
+        (reads_after_messages, {b"new"}, "a message follows the writes before it"),
         (totals_in_a_resync, {200}, "a resync shows whole transactions"),
     ):
         if (found := check(cluster, region)) != wanted:

@@ -49,7 +49,6 @@ from everwrite.server.requests.scatter.sweeps import Sweeps
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.requests.sessions.fetches import Fetches
 from everwrite.server.requests.sessions.watermarks import Watermarks
-from everwrite.server.requests.sessions.whole_reads import WholeReads
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.acl_commands import AclCommands
 from everwrite.server.services.admin.control import Control
@@ -304,8 +303,7 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     sessions = Sessions(store, arrivals, fetches)
     marks = Watermarks(store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody)
     calls = HomeCalls(homes, forwarder, PreviousRelease(store, parts.shown, remote, dict))
-    whole_reads = WholeReads(store, frontend, fetches, bool)
-    stages = Stages(store, frontend, coordination, remote, serial, homes, guard, sessions, marks, calls, whole_reads)
+    stages = Stages(store, frontend, coordination, remote, serial, homes, guard, sessions, marks, calls)
     return Intake(stages, TIMEOUT_SECONDS), serial
 
 

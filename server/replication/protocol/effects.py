@@ -13,7 +13,7 @@ import msgspec
 
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.ring import Ring
-from everwrite.server.replication.protocol.wire.messages import Forward, Forwarded
+from everwrite.server.replication.protocol.wire.messages import Forward, Forwarded, Preceding
 
 __all__ = [
     "Acknowledged",
@@ -249,6 +249,7 @@ class PubSubReceived(msgspec.Struct, frozen=True):
     """Pub/sub messages (kind, channel, payload) for this node's clients; empty when only subscriptions changed."""
 
     messages: list[tuple[int, bytes, bytes]]
+    preceding: Preceding | None = None
 
 
 class Log(msgspec.Struct, frozen=True):

@@ -65,7 +65,6 @@ cdef enum RequestFlag:
     FLAG_PACED = 512
     FLAG_CONGESTED = 1024
     FLAG_FOLLOWS = 2048         # only for `Routes.route`: it goes to its keys' home, like the command before it
-    FLAG_WHOLE = 4096
 
 
 cdef enum PendingState:

@@ -236,7 +236,7 @@ class Intake:
     # -- parts
 
     def _waits(self, words: Sequence[bytes], level: Level) -> bool:
-        if level.of_regions or has_flag(words, "resolves") or self._stages.whole_reads.takes(words):
+        if level.of_regions or has_flag(words, "resolves"):
             return True
         if self._elsewhere is not None and self._elsewhere.takes(words):
             return True

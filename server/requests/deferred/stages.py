@@ -17,9 +17,8 @@ from everwrite.errors import Behind, EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
-from everwrite.server.replication.protocol.wire.request_flags import WHOLE
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
-from everwrite.server.requests.deferred.used_keys import UsedKeys, may_use_undeclared
+from everwrite.server.requests.deferred.used_keys import UNSETTLED, UsedKeys, may_use_undeclared
 from everwrite.server.requests.homes.forwarding.traces import Trace, trace_for
 from everwrite.server.requests.quorum.global_quorum import TIMEOUT_REPLIES, GlobalQuorum
 from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
     from everwrite.server.requests.rpc.remote import Remote
     from everwrite.server.requests.sessions.causal_sessions import Sessions
     from everwrite.server.requests.sessions.watermarks import Watermarks
-    from everwrite.server.requests.sessions.whole_reads import WholeReads
 
 __all__ = ["Stages"]
 
@@ -60,7 +58,6 @@ class Stages:
     sessions: Sessions
     watermarks: Watermarks
     home_calls: HomeCalls
-    whole_reads: WholeReads
     across: GlobalQuorum | None = None  # without it, GLOBAL_QUORUM is LOCAL_QUORUM
     is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
     admit_quorum: Callable[[Sequence[bytes], float], None] = lambda _keys, _deadline: None  # see `ResidencyGate`
@@ -133,6 +130,8 @@ class Stages:
                 return Answer(trace.error, {})
             if script is None or not script.end_trial():
                 return None
+            if script.is_unsettled:
+                return Answer(UNSETTLED, {})
             keys = sorted(script.awaited)
             ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         if not reply:
@@ -151,10 +150,13 @@ class Stages:
             return None
         # A home that may write has every acknowledged write of its keys. A residency rule can change their voters.
         trusts_home = positions is None and is_write(words) and not self.homes.table.residency.active
-        return UsedKeys(keys, trace, self.sessions.fetches.bars, lambda key: trusts_home and self.homes.is_home(key))
+        return UsedKeys(
+            keys, trace, self.sessions.fetches.bars, lambda key: trusts_home and self.homes.is_home(key),
+            is_strict=command.level is Level.GLOBAL_QUORUM,
+        )  # fmt: skip
 
     async def _await_session(self, command: Command, keys: list[bytes], deadline: float) -> dict[str, float]:
-        """Wait for its token, context and staleness bound, and for whole transactions. Returns the regions' ages."""
+        """Wait for its token, context and staleness bound. Returns the regions' ages."""
         words, writes, ages = command.words, is_write(command.words), {}
         if command.positions:
             await self.sessions.reach(command.positions, () if writes else keys, deadline)
@@ -167,8 +169,6 @@ class Stages:
             ages = await self.watermarks.reach(command.within_ms / 1000, seconds_until(deadline))
         if (command.positions is not None or command.within_ms) and not writes:
             await self.guard.check_owned(keys, seconds_until(deadline))
-        if self.whole_reads.takes(words):
-            await self.whole_reads.settle(keys, deadline)
         return ages
 
     async def _run_at_level(
@@ -188,7 +188,7 @@ class Stages:
                 script.begin_run(behind=lack_of(self.store.applied, command.positions or {}) is not None)
             replies, refused = await self.remote.run_pipeline(
                 text, level, protocol, seconds, trace=script or trace, after=command.positions,
-                flags=flags | WHOLE, user=user, view=view, selectable=command.origin.selectable, gate=gate,
+                flags=flags, user=user, view=view, selectable=command.origin.selectable, gate=gate,
             )  # fmt: skip
             return (replies or None) if refused else replies
 

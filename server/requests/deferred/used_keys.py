@@ -15,10 +15,16 @@ from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.resp import RespParser
 from everwrite.server.requests.homes.forwarding.traces import Trace
 
-__all__ = ["UsedKeys", "may_use_undeclared"]
+__all__ = ["UNSETTLED", "UsedKeys", "may_use_undeclared"]
 
 # Names that come from the clock or from a busy counter differ in every run, so the trials must end.
 TRIALS: Final = 2
+# For keys that a command reads at GLOBAL_QUORUM. One that is new after these would be stale, so the command fails.
+READ_TRIALS: Final = 8
+UNSETTLED: Final = (
+    b"-TRYAGAIN the command reads other undeclared keys in each run, so that a majority of the regions cannot be "
+    b"asked for them; nothing was done: pass them in KEYS\r\n"
+)
 
 
 def may_use_undeclared(words: list[bytes]) -> bool:
@@ -42,6 +48,7 @@ class UsedKeys:
     """A trace, as in `Frontend.serve_forward`, over the runs of one command. It consults `home_trace` first.
 
     `bars(keys)`: whether the command will be refused these keys. `is_current(key)`: whether a key needs no wait.
+    `is_strict`: no other key may be read without one.
 
     Attributes:
         awaited: The keys to wait for before a run.
@@ -55,9 +62,11 @@ class UsedKeys:
         home_trace: Trace | None,
         bars: Callable[[Sequence[bytes]], bool],
         is_current: Callable[[bytes], bool],
+        *,
+        is_strict: bool,
     ) -> None:
         self._declared, self._home_trace, self._bars, self._is_current = declared, home_trace, bars, is_current
-        self.awaited, self._trials = {*declared}, 0
+        self.awaited, self._trials, self._is_strict = {*declared}, 0, is_strict
         self.begin_run(behind=False)
 
     def begin_run(self, *, behind: bool) -> None:
@@ -73,9 +82,15 @@ class UsedKeys:
             self.used.add(key)
             if writes:
                 self.written.add(key)
-            if self._may_try and key not in self.awaited and not self._is_current(key):
+            may_try = self._may_try or (self._is_strict and not writes)
+            if may_try and key not in self.awaited and not self._is_current(key):
                 self._is_trial = True
         return not self._is_trial
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether a strict command has used up its trials."""
+        return self._is_strict and self._trials > READ_TRIALS
 
     def end_trial(self) -> bool:
         """After a refused run: whether it was a trial, whose keys are now `awaited`."""

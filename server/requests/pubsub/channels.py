@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.glob import matches
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.commands.table.pubsub import check_length
@@ -93,6 +94,8 @@ class Channels:
         for name in args[1:]:
             check_length(name, pattern=kind == PATTERN)
         names = self._by_client.get(client, ({}, {}, {}))
+        if self._router.is_full and not all(self._router.own.count((kind, name)) for name in args[1:]):
+            raise CommandError("ERR the cluster's memory for channel names is used up; unsubscribe from some channels")
         self._pushes.reserve(client, {name for name in args[1:] if name not in names[kind]})
         self._by_client[client] = names
         client.subscribed, replies = True, []

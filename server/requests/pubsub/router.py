@@ -31,6 +31,7 @@ from everwrite.server.replication.protocol.ring.membership import Link
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.wire.messages import (
     Message,
+    Preceding,
     Published,
     PublishedAck,
     RouteCounts,
@@ -55,7 +56,7 @@ from everwrite.server.requests.pubsub.topics import (
 )
 from everwrite.util.resources import default_bytes
 
-__all__ = ["Router"]
+__all__ = ["BACKLOG_BYTES", "Router", "size_of"]
 
 FRAME_BYTES: Final = 256 << 10
 WINDOW_BYTES: Final = 2 << 20
@@ -65,6 +66,9 @@ RESERVE_PART: Final = 1 / 4
 CHANNEL_RESERVE_PART: Final = 1 / 128
 RESERVED_CHANNELS_MAX: Final = 10_000
 SUBSCRIPTION_FRAMES_MAX: Final = 8
+# Every node stores the topics of the whole cluster. When they exceed this, only nodes with less than a part take more.
+TOPICS_BYTES_MAX: Final = default_bytes(1 << 30, 8)
+NODE_TOPICS_PART: Final = 1 / 64
 # A path has at most two hubs, and a neighbour before them.
 HOPS_MAX: Final = 3
 # Of `SendFrame`; those of forwarded requests and their answers are far closer to zero.
@@ -127,9 +131,9 @@ class Router:
     """One node's part. Methods that return effects want them performed in order.
 
     `hubs()` gives, for each region that is reached through another one, that other region. `detours()` gives the
-    neighbours that stand in for lost links; see `LinkMonitor`. `region` holds the subscriptions of this node's whole
-    region, and `elsewhere` those of each other region that its messages reach. `setting` is the newest cluster-wide
-    value of notify-keyspace-events with its time (Unix milliseconds), or time 0 if none was set.
+    neighbours that stand in for lost links; see `LinkMonitor`. `own` holds this node's subscriptions, `region` those of
+    its whole region, and `elsewhere` those of each other region that its messages reach. `setting` is the newest
+    cluster-wide value of notify-keyspace-events with its time (Unix milliseconds), or time 0 if none was set.
     """
 
     def __init__(
@@ -151,7 +155,7 @@ class Router:
         self.withheld, self.has_rules = withheld, has_rules
         self._name = region
         self._hubs, self._detours, self._on_overuse = hubs, detours, on_overuse
-        self._own = Interest()
+        self.own = Interest()
         self._duplicates = Duplicates()
         self._inlets: dict[int, _Inlet] = {}
         self._outlets: dict[int, _Outlet] = {}
@@ -162,7 +166,7 @@ class Router:
     def subscribe(self, topic: Topic, change: int) -> None:
         """Change the number of this node's subscriptions to a topic. `flush` has to follow."""
         self.version += 1
-        self._own.add(topic, change)
+        self.own.add(topic, change)
         self._count(topic, change)
         for inlet in self._inlets.values():
             if inlet.near:
@@ -184,29 +188,28 @@ class Router:
         return effects
 
     def publish(self, messages: Sequence[Publication]) -> list[Effect]:
-        """Send messages of this node to the other nodes that have subscribers for them."""
+        """Send messages of this node to the other nodes of its region that have subscribers for them."""
         if self._outlets:
-            self._fan_out(messages)
-            if crossing := [message for message in messages if message[0] in (CHANNEL, SHARD, USES)]:
-                for outlet in self._gateways().values():
-                    self._send_matching(outlet, crossing)
-                for region in self._next_hops():
-                    if not region.startswith(NEAR):
-                        self._relay(crossing, region, 0)
+            self._fan_out(Published(list(messages)))
         return self.flush()
 
-    def publish_to(self, tag: int, messages: Sequence[Publication]) -> list[Effect]:
-        """Send messages only to the subscribers in the other region with this `region_tag`."""
-        for region in {*self._gateways(), *self._next_hops()}:
-            if instance_id(0, region) == tag:
-                self._relay(messages, region, 0)
+    def publish_abroad(self, tag: int, messages: list[Publication], preceding: Preceding | None = None) -> list[Effect]:
+        """Send messages to the subscribers in the other region with this `region_tag`; 0: in all other regions."""
+        for region in self._gateways() | self._next_hops():
+            if not region.startswith(NEAR) and tag in (0, instance_id(0, region)):
+                self._relay(Published(messages, preceding=preceding), region, 0)
         return self.flush()
+
+    def drop(self, messages: Sequence[Publication], why: str) -> None:
+        """Count messages as dropped."""
+        self.dropped += len(messages)
+        self._on_overuse(why, _source_of(messages[0][:2]))
 
     def recover(self, leader: int, messages: list[Publication]) -> list[Effect]:
         """Send messages to the region, this node included, in place of the failed leader with this origin."""
         for outlet in self._outlets.values():
             if outlet.region == self._name and outlet.origin != leader:
-                self._send_matching(outlet, messages, leader)
+                self._send_matching(outlet, Published(messages, leader=leader))
         self._effects.append(PubSubReceived(self._duplicates.recovered_for(leader, messages)))
         return self.flush()
 
@@ -225,6 +228,12 @@ class Router:
         return {inlet.node for inlet in self._inlets.values() if inlet.near and not inlet.lagging}.issuperset(nodes)
 
     @property
+    def is_full(self) -> bool:
+        """Whether other nodes have no memory for more of this node's topics."""
+        total = sum(interest.size for interest in (self.region, *self.elsewhere))
+        return bool(self._inlets) and total > TOPICS_BYTES_MAX and self.own.size > TOPICS_BYTES_MAX * NODE_TOPICS_PART
+
+    @property
     def backlog_bytes(self) -> int:
         """The size of the messages that wait for slow peers."""
         return sum(outlet.backlog_bytes for outlet in self._outlets.values())
@@ -240,7 +249,7 @@ class Router:
         if session.role is Role.SENDER:
             self._outlets[session.connection] = _Outlet(session, hello.region, hello.node, hello.origin)
             return self.reroute()
-        dirty = dict.fromkeys(self._own if near else (topic for topic in self.region if topic[0] != TRACKING))
+        dirty = dict.fromkeys(self.own if near else (topic for topic in self.region if topic[0] != TRACKING))
         has_setting = self.setting[0] > 0
         acked = 0 if dirty or has_setting else self.version
         self._inlets[session.connection] = _Inlet(session, hello.node, hello.origin, near, acked, dirty, has_setting)
@@ -311,7 +320,7 @@ class Router:
             if outlet.gap:
                 # Invalidations may have been among the dropped messages.
                 outlet.gap = False
-                self._queue(outlet, Published([_LOST]), _size([_LOST]))
+                self._queue(outlet, Published([_LOST]), size_of([_LOST]))
             self._pump(outlet)
         else:
             raise PeerError(f"{link.session.who} sent an unexpected {type(message).__name__}", cause="illegal_message")
@@ -333,7 +342,7 @@ class Router:
             inlet.setting_dirty = True
 
     def _send_subscriptions(self, inlet: _Inlet) -> None:
-        counts = _take_counts(inlet.dirty, self._own if inlet.near else self.region)
+        counts = _take_counts(inlet.dirty, self.own if inlet.near else self.region)
         inlet.setting_dirty = False
         self._send_counts(inlet, Subscriptions(0 if inlet.dirty else self.version, counts, *self.setting))
 
@@ -364,27 +373,27 @@ class Router:
     # -- messages
 
     def _take_messages(self, inlet: _Inlet, message: Published) -> None:
-        self._emit(inlet.session, inlet.session.encode(PublishedAck(_size(message.messages))))
+        self._emit(inlet.session, inlet.session.encode(PublishedAck(size_of(message.messages))))
         if message.region:
-            self._relay(message.messages, message.region, message.hops)
+            self._relay(Published(message.messages, preceding=message.preceding), message.region, message.hops)
             return
         self.received += len(message.messages)
         messages = message.messages
         if not inlet.near:
-            self._fan_out(messages)
+            self._fan_out(message)
         elif message.leader:
             messages = self._duplicates.recovered_for(message.leader, messages)
         else:
             messages = self._duplicates.sent_by(inlet.origin, messages)
-        self._effects.append(PubSubReceived(messages))
+        self._effects.append(PubSubReceived(messages, message.preceding))
 
-    def _fan_out(self, messages: Sequence[Publication]) -> None:
+    def _fan_out(self, published: Published) -> None:
         for outlet in self._outlets.values():
             if outlet.region == self._name:
-                self._send_matching(outlet, messages)
+                self._send_matching(outlet, published)
         for target in self._next_hops() if self._detours() else ():
             if target.startswith(NEAR):
-                self._relay(messages, target, 0)
+                self._relay(published, target, 0)
 
     def _gateways(self) -> dict[str, _Outlet]:
         """The link to each other region. It is the oldest one, because a change of path could reorder messages."""
@@ -406,34 +415,33 @@ class Router:
         links = {region: links[hub] for region, hub in hubs.items() if hub in links} | links
         return {target: outlet for target, outlet in links.items() if target not in direct}
 
-    def _relay(self, messages: Sequence[Publication], region: str, hops: int) -> None:
+    def _relay(self, published: Published, region: str, hops: int) -> None:
         """Send messages to a destination: directly if there is a link, else to the next hop, which knows its topics."""
         if (outlet := self._direct().get(region)) is not None:
-            self._send_matching(outlet, messages)
+            self._send_matching(outlet, published)
         elif hops < HOPS_MAX and (hub := self._next_hops().get(region)) is not None:
-            self._send(hub, messages, region, hops + 1)
+            self._send(hub, replace(published, region=region, hops=hops + 1), published.messages)
 
-    def _send_matching(self, outlet: _Outlet, messages: Sequence[Publication], leader: int = 0) -> None:
-        if _are_uses(messages):
-            self._send(outlet, messages)
+    def _send_matching(self, outlet: _Outlet, published: Published) -> None:
+        if _are_uses(published.messages):
+            self._send(outlet, published, published.messages)
         elif any(outlet.interest.counts):
             receivers = outlet.interest.receivers
-            self._send(outlet, [message for message in messages if receivers(message[0], message[1])], leader=leader)
+            self._send(outlet, published, [each for each in published.messages if receivers(each[0], each[1])])
 
-    def _send(
-        self, outlet: _Outlet, messages: Sequence[Publication], region: str = "", hops: int = 0, leader: int = 0
-    ) -> None:
+    def _send(self, outlet: _Outlet, envelope: Published, messages: Sequence[Publication]) -> None:
+        """Send messages with the other fields of `envelope`."""
         if _are_uses(messages) and outlet.in_flight >= WINDOW_BYTES // 2:
             return  # they are hints, which must not hold up clients' messages
         if _are_uses(messages) and (withheld := self.withheld(outlet.region)):
             messages = [(USES, b"", withhold_uses(withheld, messages[0][2]))]
         elif outlet.region != self._name and (withheld := self.withheld(outlet.region)):
-            messages = [each for each in messages if not names_key(each, withheld, region or outlet.region)]
+            messages = [each for each in messages if not names_key(each, withheld, envelope.region or outlet.region)]
         for batch, size in _batches(messages):
             kept = batch if outlet.backlog_bytes < BACKLOG_BYTES else self._fit_reserve(outlet, batch)
             if kept:
                 self.sent += len(kept)
-                self._queue(outlet, Published(kept, region, hops, leader), size if kept is batch else _size(kept))
+                self._queue(outlet, replace(envelope, messages=kept), size if kept is batch else size_of(kept))
 
     def _fit_reserve(self, outlet: _Outlet, batch: list[Publication]) -> list[Publication]:
         """Return the messages that a link with a full backlog still takes, and count the others as dropped."""
@@ -441,13 +449,12 @@ class Router:
         for message in batch:
             topic = message[:2]
             if has_room and len(outlet.reserved) < RESERVED_CHANNELS_MAX:
-                outlet.reserved[topic] += _size([message])
+                outlet.reserved[topic] += size_of([message])
                 if outlet.reserved[topic] <= BACKLOG_BYTES * CHANNEL_RESERVE_PART:
                     kept.append(message)
                     continue
-            self.dropped += 1
             outlet.gap = outlet.region == self._name
-            self._on_overuse("pub/sub messages were dropped on a slow peer link", _source_of(topic))
+            self.drop([message], "pub/sub messages were dropped on a slow peer link")
         return kept
 
     def _queue(self, outlet: _Outlet, message: Published | SubscriptionsAck, size: int) -> None:
@@ -490,12 +497,13 @@ def _are_uses(messages: Sequence[Publication]) -> bool:
     return len(messages) == 1 and messages[0][0] == USES
 
 
-def _size(messages: Sequence[Publication]) -> int:
+def size_of(messages: Sequence[Publication]) -> int:
+    """What messages take of a link's window."""
     return sum([len(channel) + len(payload) + ITEM_BYTES for _, channel, payload in messages])
 
 
 def _batches(messages: Sequence[Publication]) -> Iterator[tuple[list[Publication], int]]:
-    """Split messages into lists of about FRAME_BYTES, each with its `_size`."""
+    """Split messages into lists of about FRAME_BYTES, each with its `size_of`."""
     batch, size = [], 0
     for message in messages:
         batch.append(message)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -43,6 +44,7 @@ from everwrite.server.requests.pubsub.tracking import Tracking
 if TYPE_CHECKING:
     from everwrite.replica.store import Store
     from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.replication.protocol.wire.messages import Preceding
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.reactor.frontend import Frontend
 
@@ -65,6 +67,11 @@ def _size(channel: bytes, payload: bytes) -> int:
     return len(channel) + len(payload) + MESSAGE_OVERHEAD_BYTES
 
 
+def _led(shown: LeadersChanged) -> int:
+    """The partitions with a known leader."""
+    return reduce(or_, (partitions for _, partitions in (*shown.leaders, *shown.relays)), shown.tenure)
+
+
 class _Confirmation(NamedTuple):
     version: int
     deadline: float
@@ -75,7 +82,8 @@ class PubSub:
     """A node's channels, keyspace notifications and client tracking; the listener of `frontend.events`.
 
     `perform` carries out the effects of `router`. `data_nodes()` gives the other data nodes of the region.
-    `commands` has the handlers for `Control`. Everything runs in the thread of the trio loop.
+    `silence(node)`: for how many seconds a node of the region has not been heard. `commands` has the handlers for
+    `Control`. Everything runs in the thread of the trio loop.
     """
 
     def __init__(
@@ -87,6 +95,7 @@ class PubSub:
         perform: Callable[[list[Effect]], object] = lambda effects: None,
         data_nodes: Callable[[], Collection[str]] = tuple,
         on_overuse: OnOveruse = ignore_overuse,
+        silence: Callable[[str], float] = lambda _node: 0.0,
     ) -> None:
         self.router = router
         limit = config.pubsub_buffer_bytes, config.pubsub_soft_buffer_bytes, config.pubsub_soft_buffer_seconds
@@ -98,7 +107,7 @@ class PubSub:
         self._frontend, self._region_tag = frontend, instance_id(0, config.region)
         self._events = frontend.events
         self._perform = perform
-        self._data_nodes = data_nodes
+        self._store, self._data_nodes, self._silence = store, data_nodes, silence
         self._notifications = Notifications(lambda: frontend.key_map)
         self._changes = Changes(store, self._events, self._notifications.is_selectable)
         self._configured_events = config.notify_keyspace_events
@@ -108,6 +117,8 @@ class PubSub:
         self._watches_expiry = False
         self._confirmations: dict[Client, _Confirmation] = {}  # oldest first
         self._leaders = LeadersChanged()
+        self._unled = 0  # the partitions that have lost their leader, as a bit mask
+        self._announced_ms = 0.0  # the leaders have announced all keys that expired before this time
         self._published = self._staged_bytes = 0
         self._polling = False
         self.watches_log = False
@@ -115,6 +126,8 @@ class PubSub:
         self.message_watchers: list[Callable[[int, int, int, bytes], None]] = []
         # They get the payload of another node's `share_uses`.
         self.use_watchers: list[Callable[[bytes], None]] = []
+        # It takes the messages for other regions; see sessions/causal_messages.py.
+        self.send_abroad: Callable[[int, list[Publication]], None] = self.publish_abroad
         self._timer = trio.CancelScope()
         self._events.listen(self)
         self._arrange()
@@ -233,10 +246,14 @@ class PubSub:
         if tags := {region_tag(each[0]) for each in messages if each[0] >= DATABASES}:
             for tag in sorted(tags):
                 theirs = [(kind - tag, name, payload) for kind, name, payload in messages if region_tag(kind) == tag]
-                self._perform(self.router.publish_to(tag, theirs))
+                self.send_abroad(tag, theirs)
             messages = [each for each in messages if each[0] < DATABASES]
         if messages:
             self._perform(self.router.publish(messages))
+            heard = [interest.receivers for interest in self.router.elsewhere if any(interest.counts)]
+            shared = (each for each in messages if each[0] in (CHANNEL, SHARD)) if heard else ()
+            if crossing := [each for each in shared if any(receivers(each[0], each[1]) for receivers in heard)]:
+                self.send_abroad(0, crossing)
             self._deliver_here(messages)
         self._advance()
 
@@ -303,6 +320,11 @@ class PubSub:
     def share_uses(self, uses: bytes) -> None:
         """Tell every other node, at most once, which keys this node's clients have used."""
         self._perform(self.router.publish([(USES, b"", uses)]))
+        self.publish_abroad(0, [(USES, b"", uses)])
+
+    def publish_abroad(self, tag: int, messages: list[Publication], preceding: Preceding | None = None) -> None:
+        """See `Router.publish_abroad`."""
+        self._perform(self.router.publish_abroad(tag, messages, preceding))
 
     def reaches_other_regions(self) -> bool:
         """Whether this node's messages get to any other region."""
@@ -336,7 +358,11 @@ class PubSub:
 
     def leaders_changed(self, shown: LeadersChanged) -> None:
         """Take an effect of the lease machine. Changes go unreported between two leaders, so caches are dropped."""
+        self._note_announced()
         before, self._leaders = self._leaders, shown
+        self._unled = (self._unled | _led(before)) & ~_led(shown) if shown.leased else 0
+        if self._watches_expiry and before.leased and (won := shown.tenure & ~before.tenure):
+            self._events.replay_expiry(int(self._announced_ms), won)
         if (shown.tenure, shown.leaders, shown.relays) != (before.tenure, before.leaders, before.relays):
             self.tracking.invalidate_all()
 
@@ -344,7 +370,7 @@ class PubSub:
         """The latest expiry time (Unix milliseconds) of keys that may be removed without losing their events."""
         if not self._watches_expiry:
             return math.inf
-        return self._events.expired_until_ms
+        return min(self._events.expired_until_ms, self._announced_ms)
 
     async def run(self) -> None:
         """Announce expired keys and end overdue confirmations, until cancelled."""
@@ -358,6 +384,7 @@ class PubSub:
                     await trio.sleep_forever()
                 while self._events.poll_expiry():
                     await trio.lowlevel.checkpoint()
+                self._note_announced()
                 oldest = next(iter(self._confirmations.values()), None)
                 if oldest is not None and oldest.deadline <= time.monotonic():
                     self.router.give_up(oldest.version)
@@ -369,6 +396,12 @@ class PubSub:
             self._changes.close()
 
     # -- internals
+
+    def _note_announced(self) -> None:
+        """A leader announces expired keys for as long as it is heard. Its successor starts from there."""
+        if self._watches_expiry and not self._unled:
+            lag = max((self._silence(node) + EXPIRY_SECONDS for node, _ in self._leaders.leaders), default=0.0)
+            self._announced_ms = max(self._announced_ms, self._store.wall_ms() - 1000 * lag)
 
     def _reached(self, regional: bool) -> list[Interest]:
         return [self.router.region] if regional else [self.router.region, *self.router.elsewhere]
@@ -420,6 +453,8 @@ class PubSub:
         watched = {index for index, row in enumerate(TABLE) if row.is_leaf and (writes if row.writes else misses)}
         self._events.watch_commands(watched | _FLUSHES if tracks else watched, _SCRIPTS if tracks_reads else ())
         self._events.watches_evictions = notifications.wants("e")
+        if not self._watches_expiry:
+            self._announced_ms = self._store.wall_ms()
         self._watches_expiry = tracks or notifications.wants("x")
         self._events.watch_expiry(self._watches_expiry)
         (self._changes.open if tracks else self._changes.close)()

@@ -40,6 +40,8 @@ SCRIPT_READS: Final = (TRACKING, b"reads")
 # A message for every node, whose payload lists keys that clients have used; see eviction/usage.pxd. It is sent alone.
 USES: Final = 8
 
+TOPIC_BYTES: Final = 200
+
 # Kind and name.
 Topic = tuple[int, bytes]
 # Kind, channel and payload. Until it leaves its node, a message for another region has that `region_tag` in its kind.
@@ -47,12 +49,16 @@ Publication = tuple[int, bytes, bytes]
 
 
 class Interest:
-    """The number of subscriptions by kind and name, of a node or a region. `counts` holds no zeros."""
+    """The number of subscriptions by kind and name, of a node or a region. `counts` holds no zeros.
 
-    __slots__ = ("counts",)
+    `size`: about the bytes of memory that its topics take.
+    """
+
+    __slots__ = ("counts", "size")
 
     def __init__(self) -> None:
         self.counts: tuple[dict[bytes, int], ...] = ({}, {}, {}, {})
+        self.size = 0
 
     def __iter__(self) -> Iterator[Topic]:
         return ((kind, name) for kind, names in enumerate(self.counts) for name in names)
@@ -64,7 +70,9 @@ class Interest:
     def add(self, topic: Topic, change: int) -> int:
         """Change a count, and return the new one."""
         kind, name = topic
-        if count := self.count(topic) + change:
+        count = (before := self.count(topic)) + change
+        self.size += (bool(count) - bool(before)) * (TOPIC_BYTES + len(name))
+        if count:
             self.counts[kind][name] = count
         else:
             self.counts[kind].pop(name, None)

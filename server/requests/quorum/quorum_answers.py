@@ -27,10 +27,11 @@ class QuorumAnswers:
     ) -> None:
         self._frontend, self._questions, self._coordination, self._across = frontend, questions, coordination, across
         self._nursery: trio.Nursery | None = None
+        questions.watchers.append(self._complete_later)
         coordination.leadership.tenure_watchers.append(self._roles_changed)
 
     async def run(self) -> None:
-        """Host the write-backs, until cancelled."""
+        """Host the write-backs and fetches, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             await trio.sleep_forever()
 
@@ -38,20 +39,26 @@ class QuorumAnswers:
         """Other replicas have answered a part of a question, and what they had is joined."""
         if (question := self._questions.answered(answered)) is None:
             return
-        keys = question.keys
-        if keys is None or question.received < question.required or self._coordination.is_replicated(keys):
-            self._go_on(question)
+        keys, succeeded = question.keys, question.received >= question.required
+        if keys and succeeded and (self._questions.settle is not None or not self._coordination.is_replicated(keys)):
+            self._complete_later(question)
         else:
-            assert self._nursery is not None
-            spawn(self._nursery, self._write_back, question, keys)
+            self._go_on(question)
 
     def _roles_changed(self, _tenures: object) -> None:
         self._questions.in_takeover = bool(self._coordination.leadership.shown.catching_up)
 
-    async def _write_back(self, question: Question, keys: list[bytes]) -> None:
-        keys = [key for key in dict.fromkeys(keys) if not self._coordination.is_replicated([key])]
+    def _complete_later(self, question: Question) -> None:
+        assert self._nursery is not None
+        spawn(self._nursery, self._complete, question, question.keys or [])
+
+    async def _complete(self, question: Question, keys: list[bytes]) -> None:
+        is_replicated = self._coordination.is_replicated
         try:
-            await self._across.hold(keys, question.deadline - trio.current_time(), large=True)
+            if question.in_takeover and (unsafe := [key for key in dict.fromkeys(keys) if not is_replicated([key])]):
+                await self._across.hold(unsafe, question.deadline - trio.current_time(), large=True)
+            if self._questions.settle is not None:
+                await self._questions.settle(keys, question.deadline)
         except EverwriteError:
             question.received = question.required - 1
         self._go_on(question)

@@ -58,7 +58,6 @@ cdef class Admission:
     cdef Shedding shedding
     cdef Cursors cursors                # of this store's scans
     cdef KeyGate gate                   # None: there are no residency rules
-    cdef bint partial                   # states may be ahead of the log; see sessions/whole_reads.py
     cdef bint loading, loading_holds    # see `Frontend.set_loading`
     cdef const char* error
     cdef uint64_t overdue               # commands that were refused because their clients no longer wait for them

@@ -11,12 +11,10 @@ from everwrite.server.commands.handlers.keyspace_commands cimport (
     ALL_DATABASES, count_takes_long, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
 )
 from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, cursors_init
-from everwrite.server.commands.resp.dispatch cimport Command, Family, KeyWalk, arity_fits, keys_begin, keys_next
+from everwrite.server.commands.resp.dispatch cimport Command, Family, arity_fits
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.access cimport judge_command
-from everwrite.server.requests.connections.connection cimport (
-    AWAITS_ATTEMPT, FLAG_ASK, FLAG_WHOLE, Connection, Pausing, is_bound, monotonic_ns,
-)
+from everwrite.server.requests.connections.connection cimport AWAITS_ATTEMPT, Connection, Pausing, is_bound, monotonic_ns
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
 from everwrite.server.requests.connections.databases cimport store_keys
@@ -64,14 +62,6 @@ cdef bint _uses_store_unrouted(const Command* command) noexcept nogil:
     if command == NULL or not (command.read_only or may_write(command)):
         return False
     return command.sweeps or command.run == NULL or not command.keyed
-
-
-cdef bint _reads_several_keys(const Connection* c, const Command* command) noexcept nogil:
-    """Whether a client's read could show part of a transaction, and has not been checked for that."""
-    if not is_data_command(command, &c.parser) or command.family != Family.FAMILY_READ or command.may_block:
-        return False
-    cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
-    return not (c.batch.region or c.batch.flags & (FLAG_ASK | FLAG_WHOLE)) and keys_next(&walk) and keys_next(&walk)
 
 
 @cython.final
@@ -198,8 +188,6 @@ cdef class Admission:
         if keys == KEYS_AWAY and self.keys.routes.homes != NULL and not c.pending.behind:
             return ADMIT_RETURN if is_bound(c) else ADMIT_ROUTE
         if keys != KEYS_ADMITTED or (c.pending.behind and is_data_command(command, &c.parser)):
-            return ADMIT_DEFER
-        if self.partial and _reads_several_keys(c, command):
             return ADMIT_DEFER
         if c.pending.awaits > AWAITS_ATTEMPT:
             return ADMIT_FORWARD

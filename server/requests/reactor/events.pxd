@@ -53,6 +53,8 @@ cdef class Events:
     cdef ChangeCursor ttl_changes       # finds the TTLs that arrive behind `expiry_cursor`
     cdef readonly int64_t expired_until_ms      # all expiry times up to this one have been reported
     cdef Buffer expiry_cursor           # the first entry of the expiry index that has not been
+    cdef int64_t replay_until_ms        # up to this expiry time, only the keys of the partitions `replayed` are reported
+    cdef object replayed                # a bit mask
     cdef Buffer preload_cursor          # the first whose key may not be in memory
 
     # The outermost command has ended. Its reply begins at `start`; `changed`: it wrote to the log.
@@ -79,6 +81,7 @@ cdef class Events:
 
     cdef bint _exists(self, Slice key) noexcept nogil
     cdef bint _leads(self, Slice key) noexcept nogil
+    cdef bint _is_replayed(self, Slice key) noexcept with gil
     cdef void _tell_command(self, Call* call, size_t start) noexcept with gil
     cdef void _after_script_command(self, const Call* call, size_t start) noexcept nogil
     cdef void _note_undeclared(self, Slice key) noexcept with gil

@@ -206,6 +206,13 @@ cdef class Events:
             self.ttl_changes.stop()
         self.watches_expiry = on
 
+    def replay_expiry(self, int64_t since_ms, partitions):
+        """Report the keys of these partitions, a bit mask, that have expired since then and are still stored."""
+        if since_ms < self.expired_until_ms:
+            self.replayed = partitions | (self.replayed if self.expired_until_ms < self.replay_until_ms else 0)
+            self.replay_until_ms = max(self.replay_until_ms, self.expired_until_ms)
+            self.expired_until_ms, self.expiry_cursor.size = since_ms, 0
+
     def poll_expiry(self):
         """Look for expired keys now. Returns whether more are due."""
         cdef int64_t now = self.store.clock.now_ms()
@@ -244,6 +251,9 @@ cdef class Events:
         return self.replies.leaders.leased and (
             self.replies.leaders.roles[self.replies.quorums.ring_partition(key)] != ROLE_NONE
         )
+
+    cdef bint _is_replayed(self, Slice key) noexcept with gil:
+        return self.replayed >> self.replies.quorums.ring_partition(key) & 1
 
     # -- messages
 
@@ -530,7 +540,8 @@ cdef class Events:
             looked += 1
             key = indexed_key(stored)
             if not is_record(key) and self._leads(key) and _expires_at(self.store.keyspace, key, deadline):
-                self._tell_expired(key)
+                if deadline > self.replay_until_ms or self._is_replayed(key):
+                    self._tell_expired(key)
             status = self.store.keyspace.lsm.next(it)
         self.store.keyspace.lsm.iterator_free(it)
         self.expired_until_ms = now

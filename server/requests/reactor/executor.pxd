@@ -87,7 +87,7 @@ cdef class Executor:
     cdef void _block(self, Connection* c, size_t start) noexcept nogil
     cdef void _refuse(self, Connection* c, const char* why) noexcept nogil
     cdef void _refused(self, Connection* c) noexcept nogil
-    cdef bint _read_quorum(self, Connection* c, int level, Slice rest) noexcept nogil
+    cdef bint _read_quorum(self, Connection* c, int level, bint current, Slice rest) noexcept nogil
     cdef void _execute(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil
     cdef void _run_on_store(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil
     cdef bint _call(self, Connection* c, const Command* command, int level) noexcept nogil

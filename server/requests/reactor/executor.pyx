@@ -75,7 +75,7 @@ cdef enum:
     # The clock is looked at after so many commands, and after each that may take long.
     COMMANDS_PER_LOOK = 16
     HANDED_BYTES_MAX = 1 << 20          # arguments of one command that goes up to Python
-    UNITING_TIMEOUTS = 6                # request timeouts, for which a script waits until two homes are one
+    WAITED_TIMEOUTS = 6                 # request timeouts, for which a command waits; see `ScriptScope.waits`
     CHAINED_BYTES_MAX = 1024            # of a subscription command; a longer one may have a name that is refused
 
 
@@ -124,14 +124,27 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
 
 cdef bint _waits_for_keys(Executor executor, Connection* c, int level) noexcept nogil:
     """Let a command that was rolled back wait for its undeclared keys. False: its time is up."""
-    if not executor.script_scope.crosses:
+    if not executor.script_scope.waits:
         return executor.script_scope.fetch(c, level)
     if is_bound(c):
         return_batch(c, BATCH_NOT_SERVED)   # it waits at its sender, where it holds up no other client
         return True
-    if c.disk.since_ns and monotonic_ns() > c.disk.since_ns + UNITING_TIMEOUTS * executor.levels.timeout_ns:
+    if c.disk.since_ns and monotonic_ns() > c.disk.since_ns + WAITED_TIMEOUTS * executor.levels.timeout_ns:
         return False
     return executor.disk_waits.park_reserved(c)
+
+
+cdef bint _may_see_part(Executor executor, const Connection* c, const Command* command, int level) noexcept nogil:
+    """Whether the parsed command depends on a key that may show part of a transaction. A plain write does not."""
+    if command.family == Family.FAMILY_WRITE and not (command.routed or command.encloses):
+        if not executor.levels.classes.is_ordered(command, c.parser.args, c.parser.count):
+            return False
+    cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
+    executor.round.lock()
+    while keys_next(&walk):
+        if executor.reads.may_be_partial(level, walk.key):
+            return True
+    return False
 
 
 cdef bint _queues_into_full_database(Executor executor, const Connection* c, const Command* command) noexcept nogil:
@@ -293,7 +306,7 @@ cdef class Executor:
         cdef const Command* command
         cdef Slice rest = slice_of(text.data, available)
         cdef size_t start = c.output.size, credit = c.read.credit
-        cdef bint runs, current, retried = c.pending.awaits == AWAITS_ATTEMPT and c.blocking.ticket
+        cdef bint runs, current, sees_part, retried = c.pending.awaits == AWAITS_ATTEMPT and c.blocking.ticket
         cdef int level, verdict
         self.forwarder.ahead = 0
         if carries_contexts(c) and not adopt_context(c, strip_context(&c.parser)):
@@ -320,11 +333,12 @@ cdef class Executor:
                 self.blocking.begin(c, text)
             verdict = self.admission.decide(c, command, level)
         runs = verdict == ADMIT_RUN or (verdict == ADMIT_ROUTE and not self._detours(c, command, rest))
-        if runs and level and not self.quorums.alone:
-            current = self.leaders.governs(level, c.batch.flags) and level < LEVEL_ALL and not (
+        if runs and (level or (self.reads.partial and self.quorums.alone and is_data_command(command, &c.parser))):
+            current = level == 0 or (self.leaders.governs(level, c.batch.flags) and level < LEVEL_ALL and not (
                 c.batch.flags & FLAG_ASK or (verdict == ADMIT_ROUTE and self.forwarder.routes.catching_up)
-            )
-            runs = take_credit(c, current) or self._read_quorum(c, level, rest)
+            ))
+            sees_part = self.reads.partial and not credit and _may_see_part(self, c, command, level)
+            runs = take_credit(c, current and not sees_part) or self._read_quorum(c, level, current, rest)
         if runs and self.admission.loading and is_data_command(command, &c.parser):
             runs, verdict = False, self.admission.refuse_loading(c, level)
         if runs:
@@ -494,7 +508,7 @@ cdef class Executor:
         if self.connections.reply_writer.failed:
             self.connections.drop(c)
 
-    cdef bint _read_quorum(self, Connection* c, int level, Slice rest) noexcept nogil:
+    cdef bint _read_quorum(self, Connection* c, int level, bint current, Slice rest) noexcept nogil:
         """Ask the replicas for the commands in `rest`, or refuse the first. Returns whether that one runs now."""
         cdef Reply* reply = self.connections.begin_reply(c)
         cdef size_t start = c.output.size
@@ -505,7 +519,7 @@ cdef class Executor:
             return False
         self.round.lock()
         forget_damage()
-        asked = self.reads.ask(c, level, rest.data, rest.size)
+        asked = self.reads.ask(c, level, current, rest.data, rest.size)
         if _waits_for_repair(self, c, start, self.store.keyspace.last_timestamp()):
             output_retract(c, start)
             return False

@@ -99,6 +99,7 @@ cdef class Frontend:
     - `replicate(members)`: clients have changed the store. `members` is as `awaited_members`.
     - `ask(number, level, parts, seconds)`, once a tick and level for quorum reads. Each part (mask, answers, question)
       is for `answers` other members of the mask. `answered` has to follow within so many seconds.
+      The mask 0 needs no quorum.
     - `send_batch(number, member, level, protocol, timeout_ns, count, text, flags, tenure=0, clients=b"")`. `forwarded`
       has to follow until `more` is False, or `forward_lost`. The last two are for the target's `serve_forward`.
     - `send_call(number, member, token)` in its place for a batch with the flag CALL. False: the call was cancelled.
@@ -424,9 +425,12 @@ cdef class Frontend:
         self.admission.loading, self.admission.loading_holds = loading, holds
         self.pause_clients(holds, holds, "loading")
 
-    def set_partial(self, bint partial):
-        """While `partial`, reads of several keys are deferred; see sessions/whole_reads.py."""
-        self.admission.partial = partial
+    def set_partial(self, bint partial, bint shown_ahead):
+        """Say which commands have to ask for whole transactions; see `QuorumReads`."""
+        if partial != self.reads.partial:
+            self.reads.ask_anew()
+            self.connections.wake_up()
+        self.reads.partial, self.reads.shown_ahead = partial, shown_ahead
 
     @property
     def loading(self):
@@ -507,6 +511,10 @@ cdef class Frontend:
         Raises `CommandError` if it `writes` a key whose home is another region.
         """
         return self.executor.script_scope.use_undeclared(key, writes)
+
+    def use_listing(self):
+        """As `use_undeclared` for all keys. The command starts again when the leader has caught up."""
+        return self.executor.script_scope.use_listing()
 
     def note_undeclared_write(self, key):
         """After `use_undeclared`: the handler has changed the key. False: it has to abort."""

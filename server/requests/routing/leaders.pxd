@@ -34,6 +34,7 @@ cdef class Leaders:
     cdef uint8_t members[PARTITIONS_MAX]    # where the partition's commands go: its leader, a relay, or NO_MEMBER
     cdef uint64_t relays                    # bit mask of the members that are relays
     cdef int least_role                     # over all partitions
+    cdef bint catching_up                   # in any partition
     cdef int64_t until_ns                   # monotonic
     cdef uint64_t ceiling
     cdef uint64_t tenure                    # the start of this node's newest tenure

@@ -45,7 +45,7 @@ cdef class Leaders:
         for member, mask in (*relays.items(), *leaders.items()):
             _fill(self.members, count, mask, member)
         self.relays = sum([1 << member for member in relays])
-        self.leased = leased
+        self.leased, self.catching_up = leased, leased and leading & catching_up != 0
         return revoked
 
     def renumber(self, list moved not None):

@@ -3,6 +3,9 @@
 It precedes commands at ALL, at a leader that is catching up, and above ONE in a region without leases. All commands
 that are ready in one tick share a question, and a connection's commands never overtake each other.
 
+A command whose keys may show part of a transaction waits for a question too, which then needs no quorum; see
+sessions/whole_reads.py.
+
 Invariant: a connection is in `Connections.asking` while its state is PENDING_QUORUM.
 """
 
@@ -17,7 +20,7 @@ from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport LEVELS, Quorums
-from everwrite.util.coding cimport Buffer
+from everwrite.util.coding cimport Buffer, Slice
 
 
 cdef enum:
@@ -92,6 +95,9 @@ cdef class QuorumReads:
     cdef Buffer dividers[LEVELS]        # when sharded: for each item of it the read set to ask
     cdef uint64_t question_numbers[LEVELS]
     cdef int64_t question_deadlines[LEVELS]     # monotonic, when the last of its commands gives up
+    cdef bint needs_quorum[LEVELS]
+    cdef bint partial                   # keys may be ahead of their logs
+    cdef bint shown_ahead               # a command has seen such a key, so any other key may be behind that one
     cdef uint64_t newest_question
     cdef uint64_t restarts              # counts `ask_anew`, after which earlier answers are void
     cdef uint64_t questions_sent
@@ -100,8 +106,10 @@ cdef class QuorumReads:
     cdef uint64_t read_timeouts
 
     # Let the replicas be asked for the keys of the commands from the start of `data` on, as far as they have the first
-    # one's level; the store is locked. An Asked.
-    cdef int ask(self, Connection* c, int level, const uint8_t* data, size_t size) noexcept nogil
+    # one's level; the store is locked. An Asked. `current`: the first one needs no quorum.
+    cdef int ask(self, Connection* c, int level, bint current, const uint8_t* data, size_t size) noexcept nogil
+    # Whether a stored key may show part of a transaction at this level; the store is locked.
+    cdef bint may_be_partial(self, int level, Slice key) noexcept nogil
     # Let the replicas be asked for more keys of the command that has just been tried; it then runs again.
     # False: they are too many.
     cdef bint ask_keys(self, Connection* c, int level, keys, int64_t deadline_ns) except -1

@@ -7,6 +7,8 @@ from libc.string cimport strlen
 
 from cpython.bytearray cimport PyByteArray_AS_STRING
 
+from everwrite.crdt.clock cimport Dot, vector_covers
+from everwrite.crdt.state cimport SPACE_USER, ContextWalk, context_next, context_walk
 from everwrite.replica.repair.read_repair cimport put_question
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.internal.once_commands cimport ID_BYTES, put_record_key, run_once
@@ -23,10 +25,10 @@ from everwrite.server.requests.connections.context cimport carries_contexts
 from everwrite.server.requests.connections.databases cimport key_database, stored_command
 from everwrite.server.requests.connections.pending cimport pending_enter
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
-from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.quorums cimport LEVELS, Placement, required_of
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, buffer_slice, put_bytes
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes
 from everwrite.util.status cimport Status
 
 cdef enum:
@@ -106,7 +108,21 @@ cdef class QuorumReads:
             self.connections.make_ready(c)
         self.connections.asking.size = kept
 
-    cdef int ask(self, Connection* c, int level, const uint8_t* data, size_t size) noexcept nogil:
+    cdef bint may_be_partial(self, int level, Slice key) noexcept nogil:
+        cdef Dot dot
+        if not (self.partial and (level or self.quorums.alone)) or key.size > KEY_BYTES_MAX:
+            return False
+        if self.shown_ahead:
+            return True
+        if self.store.errors.failed or self.store.keyspace.load(SPACE_USER, key) < 0:
+            return False    # the command reports the error
+        cdef ContextWalk walk = context_walk(&self.store.keyspace.head, &self.store.keyspace.nothing)
+        while context_next(&walk, &dot):
+            if not vector_covers(&self.store.keyspace.applied, dot.origin, dot.timestamp):
+                return True
+        return False
+
+    cdef int ask(self, Connection* c, int level, bint current, const uint8_t* data, size_t size) noexcept nogil:
         cdef Buffer* question = &self.questions[level]
         cdef Buffer* dividers = &self.dividers[level]
         cdef const Command* command
@@ -115,10 +131,10 @@ cdef class QuorumReads:
         cdef int status = 0
         cdef bint whole = not self.quorums.sharded
         cdef bint plain = whole and (not self.leaders.leased or self.leaders.least_role >= ROLE_CATCHING_UP)
-        if self.quorums.recovering:
+        if self.quorums.recovering and not current:
             self._refuse(c, REFUSAL_LOADING)
             return ASK_REFUSED
-        if whole and self.quorums.short_of[level]:
+        if whole and self.quorums.short_of[level] and not current:
             self.quorums.lacks_alive(0, level, True, &c.read.lack)
             self._refuse(c, REFUSAL_UNAVAILABLE)
             return ASK_REFUSED
@@ -126,13 +142,16 @@ cdef class QuorumReads:
         c.read.lack.received = 1
         c.read.lack.required = self.quorums.required[level] if whole else 0
         self._open_question(level)
+        self.needs_quorum[level] |= not current
         # The first command is asked for however large the question is: it runs next.
         while asked < ASKED_COMMANDS_MAX and (asked == 0 or question.size < QUESTION_BYTES_MAX) and at < size:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:
                 break
             at += consumed
             command = stored_command(&self.scout, carries_contexts(c), key_database(c), self.levels.databases)
-            if self.levels.shared_level(c, command, &self.scout) != level:
+            if not is_data_command(command, &self.scout):
+                break
+            if level and self.levels.shared_level(c, command, &self.scout) != level:
                 break
             mark = question.size
             dividers_mark = dividers.size
@@ -200,6 +219,8 @@ cdef class QuorumReads:
             self.newest_question += 1
             self.question_numbers[level] = self.newest_question
             self.question_deadlines[level] = 0
+            self.needs_quorum[level] = False
+        self.needs_quorum[level] |= level != 0 and self.leaders.catching_up
 
     cdef void _await_answer(self, Connection* c, int level) noexcept nogil:
         c.read.number = self.question_numbers[level]
@@ -268,7 +289,7 @@ cdef class QuorumReads:
             question = &self.questions[level]
             if question.size == 0:
                 continue
-            parts = self._parts_of(level)
+            parts = self._parts_of(level) if self.needs_quorum[level] else [(0, 0, question.data[: question.size])]
             question.size = self.dividers[level].size = 0
             if question.capacity > KEPT_BUFFER_BYTES:
                 buffer_free(question)

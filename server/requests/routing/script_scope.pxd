@@ -2,7 +2,8 @@
 
 A leader that is catching up reads a command's declared keys from a quorum first. It learns the others by running the
 script: that run is rolled back, the keys are fetched, and the command starts again until it uses no unfetched key.
-A script that writes a key of another home for ordered commands is rolled back too, and waits until the homes are one.
+Keys that may show part of a transaction are fetched in the same way. Two other runs are rolled back, and then wait:
+one that writes a key of another home for ordered commands, and one that lists keys at a leader that is catching up.
 """
 
 cimport cython
@@ -33,12 +34,12 @@ cdef class ScriptScope(KeyScope):
     cdef KeyAdmission admission
     cdef list unfetched                 # the keys that have made it `stale`
     cdef bint lacks                     # the connection's trace, or its session, has made it `stale`
-    cdef bint crosses                   # a key with another home for ordered commands has made it `stale`
+    cdef bint waits                     # it is `stale` until two homes are one, or the leader has caught up
     cdef dict fetches                   # a `_Fetch` by connection id
 
     cdef inline void begin(self, const Connection* c) noexcept nogil:
         self.connection = c
-        self.stale = self.timed_out = self.lacks = self.crosses = False
+        self.stale = self.timed_out = self.lacks = self.waits = False
         self.may_repeat = c.batch.traced or c.disk.undone_reads
         self.in_session = c.session.causal or (c.batch.traced and c.session.seen.size != 0)
 
@@ -54,4 +55,5 @@ cdef class ScriptScope(KeyScope):
     cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil
     cdef void _trace(self, const Slice* key, bint writes, int database) noexcept with gil
     cdef void _note_use(self, Slice key) noexcept with gil
+    cdef bint _may_try(self) noexcept with gil
     cdef object _current_fetch(self)

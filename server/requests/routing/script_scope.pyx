@@ -4,7 +4,7 @@ cimport cython
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.replica.repair.read_repair cimport put_dependencies
-from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX
+from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport BATCH_NOT_SERVED, Connection, monotonic_ns
 from everwrite.server.requests.connections.virtual_connections cimport return_batch
@@ -20,9 +20,13 @@ from everwrite.server.requests.routing.sessions cimport session_read
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from everwrite.server.commands.resp.arguments import CommandError
+
+cdef enum:
+    # In a resync. Names that come from the clock or from a busy counter differ in every run, so the trials must end.
+    PARTIAL_TRIALS_MAX = 3
 
 cdef const char* OTHER_SET = (
     b"CROSSSLOT the script used a key of another replica set: give all its keys the same {hash tag} and declare one, "
@@ -37,12 +41,14 @@ cdef const char* OTHER_LEVEL = (
 cdef const char* MOVING = b"TRYAGAIN the script used an undeclared key whose partition is moving or changing its leader"
 
 
-class _Fetch(NamedTuple):
-    """The undeclared keys that were fetched for one command."""
+@dataclass
+class _Fetch:
+    """The keys that were fetched for one command."""
 
     command: tuple[int, int]    # its number on the connection, and `QuorumReads.restarts`
     deadline_ns: int
     keys: set[bytes]
+    trials: int = 0
 
 
 @cython.final
@@ -70,6 +76,7 @@ cdef class ScriptScope(KeyScope):
             or self.levels.home_count
             or self.admission.may_cross_orders()
             or self.levels.bucket_count
+            or self.reads.partial
             or (self.frame.call.leased and self.leaders.least_role < ROLE_LEADER)
         )
 
@@ -96,10 +103,12 @@ cdef class ScriptScope(KeyScope):
         cdef int verdict = self.admission.judge(self.connection, self.frame.call.command, &use)
         if self.connection.batch.traced and (verdict == KEYS_ADMITTED or verdict == KEYS_UNFETCHED):
             self._trace(&key, writes, 0)
+        if verdict == KEYS_ADMITTED and self.reads.may_be_partial(use.call.level, key) and self._may_try():
+            verdict = KEYS_UNFETCHED
         if verdict == KEYS_UNFETCHED:
             self._note_use(key)
         elif verdict == KEYS_CROSS_ORDERS:
-            self.stale = self.crosses = True
+            self.stale = self.waits = True
         return verdict
 
     cdef void use_all(self, int database) noexcept nogil:
@@ -134,7 +143,13 @@ cdef class ScriptScope(KeyScope):
         if verdict == KEYS_AWAY:
             raise CommandError("CROSSSLOT the target key's home is another region, or is changing; nothing was done")
         self.note_session(name, False)
-        return not (self.stale if verdict == KEYS_UNFETCHED else self.lacks or self.crosses)
+        return not (self.stale if verdict == KEYS_UNFETCHED else self.lacks or self.waits)
+
+    def use_listing(self):
+        """See `Frontend.use_listing`."""
+        if self.leaders.catching_up:
+            self.stale = self.waits = True
+        return not self.leaders.catching_up
 
     cdef void _note_use(self, Slice key) noexcept with gil:
         """Make the run stale unless the key was fetched. It goes on, to find further keys."""
@@ -144,6 +159,10 @@ cdef class ScriptScope(KeyScope):
                 self.unfetched = []
             self.stale = True
             self.unfetched.append(name)
+
+    cdef bint _may_try(self) noexcept with gil:
+        fetch = self._current_fetch()
+        return fetch is None or fetch.trials < PARTIAL_TRIALS_MAX
 
     cdef object _current_fetch(self):
         fetch = self.fetches.get(self.connection.id)
@@ -163,6 +182,13 @@ cdef class ScriptScope(KeyScope):
             deadline_ns = now + (c.pending.limit_ns or self.levels.patience(c))
             fetch = self.fetches[c.id] = _Fetch((c.counts.commands, self.reads.restarts), deadline_ns, set())
         keys, self.unfetched = set(self.unfetched), []
+        cdef KeyWalk walk = keys_begin(self.frame.call.command, self.frame.call.args, self.frame.call.count)
+        if self.reads.partial:
+            # Keys show whole transactions only if they are fetched together.
+            keys |= fetch.keys
+            while keys_next(&walk):
+                keys.add(slice_bytes(walk.key))
+        fetch.trials += 1
         if fetch.deadline_ns < now or not self.reads.ask_keys(c, level, keys, fetch.deadline_ns):
             return False
         fetch.keys.update(keys)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -22,32 +22,46 @@ __all__ = ["Question", "Questions"]
 class Question:
     """A quorum read: how many of its parts are under way, and the answers to the part that lacks most.
 
-    One that was asked during a takeover also has its `keys`, and its `deadline` in trio's time.
+    One that was asked `in_takeover` or in a resync also has its `keys`, and its `deadline` in trio's time.
     """
 
     number: int
     parts: int
     received: int = (1 << 64) - 1
     required: int = 0
+    in_takeover: bool = False
     keys: list[bytes] | None = None
     deadline: float = 0.0
 
 
 class Questions:
-    """Sends questions through `transport`. `in_takeover`: this node is catching up as a new leader."""
+    """Sends questions through `transport`.
+
+    Attributes:
+        in_takeover: This node is catching up as a new leader.
+        settle: `WholeReads.settle`, while keys may be ahead of their logs.
+        watchers: They get the questions that need no quorum.
+    """
 
     def __init__(self, transport: Transport, members: Members) -> None:
         self.in_takeover = False
+        self.settle: Callable[[Sequence[bytes], float], Awaitable[None]] | None = None
+        self.watchers: list[Callable[[Question], None]] = []
         self._transport, self._members = transport, members
         # By token: the question, whether this node is a replica of the part, and the answers that it needs.
         self._parts: dict[int, tuple[Question, int, int]] = {}
 
     def ask(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
         """Ask the members of each part; see `Frontend`."""
-        question = Question(number, len(parts))
-        if self.in_takeover:
+        question = Question(number, len(parts), in_takeover=self.in_takeover)
+        if self.in_takeover or self.settle is not None:
             question.keys = [key for _, _, text in parts for key in keys_in(text)]
             question.deadline = trio.current_time() + seconds
+        if parts and not parts[0][0]:
+            question.in_takeover, question.received = False, 0
+            for watcher in self.watchers:
+                watcher(question)
+            return
         for mask, answers, text in parts:
             token = self._transport.ask(text, answers, seconds, self._members.names_in(mask))
             self._parts[token] = question, mask & 1, (mask & 1) + answers

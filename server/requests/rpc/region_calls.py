@@ -78,11 +78,15 @@ class Reach(NamedTuple):
 
 
 class StatesReply(msgspec.Struct, frozen=True):
-    """States with their `Store.transaction_positions`, and for a fetch the sender's applied vector."""
+    """States with their `Store.transaction_positions`.
+
+    For a fetch also the sender's applied vector, and the last transaction of each of its own origins, or 0.
+    """
 
     states: list[bytes]
     transactions: dict[int, int] = {}
     applied: dict[int, int] = {}
+    last_transactions: dict[int, int] = {}
 
     @staticmethod
     def decode(data: bytes) -> StatesReply:

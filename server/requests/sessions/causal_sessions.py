@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.replication.replicator.arrivals import Arrivals
 
-__all__ = ["Sessions"]
+__all__ = ["FETCH_AFTER_SECONDS", "Sessions"]
 
 # After how long a read no longer waits for the logs alone.
 FETCH_AFTER_SECONDS: Final = 0.02
@@ -74,19 +74,20 @@ class Sessions:
 
     async def _fetch(self, positions: Mapping[int, int], keys: Sequence[bytes], done: Callable[[], None]) -> None:
         await trio.sleep(FETCH_AFTER_SECONDS)
-        # A node answers only if it has all keys of a fetch.
-        sharded, partition_of = (
-            [ring for ring in self._rings().values() if ring.sharded],
-            self._store.placement.partition_of,
-        )
+        async with trio.open_nursery() as nursery:
+            for group in self.groups_of(keys):
+                nursery.start_soon(self.fetches.fetch, group, positions)
+        done()
+
+    def groups_of(self, keys: Sequence[bytes]) -> list[list[bytes]]:
+        """Divide keys by the nodes that store them, since a node answers only if it has all keys of a fetch."""
+        sharded = [ring for ring in self._rings().values() if ring.sharded]
+        partition_of = self._store.placement.partition_of
         groups: dict[object, list[bytes]] = {}
         for key in keys:
             replicas = tuple(frozenset(ring.read_set(partition_of(key, ring.bits))) for ring in sharded)
-            groups.setdefault(replicas, []).append(key)
-        async with trio.open_nursery() as nursery:
-            for group in groups.values():
-                nursery.start_soon(self.fetches.fetch, group, positions)
-        done()
+            groups.setdefault((replicas, *self.fetches.regions_of([key])), []).append(key)
+        return [*groups.values()]
 
     def seen(self, positions: Mapping[int, int], keys: Iterable[bytes]) -> dict[int, int]:
         """These positions, all that this node's states of some keys include, and what their writers had seen."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, zip_longest
@@ -17,7 +18,7 @@ import msgspec
 import trio
 
 from everwrite.crdt.tokens import lack_of
-from everwrite.errors import ReadTimeout, Unavailable
+from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.requests.quorum.repair_waits import read_repaired
@@ -149,33 +150,28 @@ class Fetches:
         await self._arrivals.reach_transactions(reply.transactions, seconds)
         self._store.join_states(reply.states)
 
-    async def fetch_ahead(self, keys: Sequence[bytes], positions: dict[int, int], deadline: float) -> dict[int, int]:
+    async def fetch_ahead(self, keys: list[bytes], positions: dict[int, int], deadline: float) -> StatesReply | None:
         """Join the keys of a node that has these positions, without waiting for the logs of their transactions.
 
-        Returns that node's applied vector; empty if no reachable node has them. Raises `ReadTimeout`.
+        None: no such node has answered.
         """
-        while trio.current_time() < deadline:
-            payload = msgspec.msgpack.encode(_Asked(list(keys), positions, self._store.question(keys)))
+        with suppress(EverwriteError):
+            payload = msgspec.msgpack.encode(_Asked(keys, positions, self._store.question(keys)))
             request = Request(self._remote.ask, FETCH, payload, StatesReply.decode)
             replies = await call_peers(request, InTurn(partial(self._nodes, keys, positions)), deadline)
             if (reply := replies.first) is not None:
                 self._store.join_states(reply.states)
-                return reply.applied
-            if all(each.refused or not each.sent for each in replies.failures.values()):
-                return {}
-        raise ReadTimeout(
-            "a resync has brought some of the keys, and the others were not fetched in time: try again "
-            "(received 0, required 1)",
-            received=0, required=1,
-        )  # fmt: skip
+                return reply
+        return None
 
-    def _regions_of(self, keys: Sequence[bytes]) -> dict[str, Sequence[str]]:
+    def regions_of(self, keys: Sequence[bytes]) -> dict[str, Sequence[str]]:
+        """The other regions that may store all of these keys, with their reachable nodes."""
         return {name: nodes for name, nodes in self._regions().items() if all(self._allows(name, key) for key in keys)}
 
     def _nodes(self, keys: Sequence[bytes], positions: Mapping[int, int]) -> list[str]:
         """Who may have something, the likeliest first; then who is near, and of the regions one after the other."""
         near = chain.from_iterable(map(self._coordination.coordinators_of, keys))
-        far = chain.from_iterable(zip_longest(*self._regions_of(keys).values()))
+        far = chain.from_iterable(zip_longest(*self.regions_of(keys).values()))
         able = dict.fromkeys(node for node in chain(near, far) if node not in (None, self._coordination.node))
         return list(dict.fromkeys([*(node for node in self._holders(positions) if node in able), *able]))
 
@@ -191,9 +187,10 @@ class Fetches:
             raise Unavailable("this node doesn't have it", required=1, alive=0)
         if asked.question:
             await self._check_owned(asked.keys, seconds)
-        states = self._store.answer(asked.question)
-        reply = StatesReply(states, self._store.transaction_positions(states), dict(self._store.applied))
-        return msgspec.msgpack.encode(reply)
+        store = self._store
+        states, applied, newest = store.answer(asked.question), dict(store.applied), store.transaction_positions()
+        last = {origin: newest.get(origin, 0) for origin in applied if origin >> 16 == store.store_id}
+        return msgspec.msgpack.encode(StatesReply(states, store.transaction_positions(states), applied, last))
 
     async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]:
         """Whether each other region has a write of a key; None: it can't be reached."""
@@ -207,6 +204,6 @@ class Fetches:
             found[region] = bool(replies.answers) if replies.answers or refused else None
 
         async with trio.open_nursery() as nursery:
-            for region, nodes in self._regions_of([key]).items():
+            for region, nodes in self.regions_of([key]).items():
                 nursery.start_soon(look, region, nodes)
         return dict(sorted(found.items()))

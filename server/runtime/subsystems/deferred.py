@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from everwrite.server.replication.protocol.peer import called
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.home_calls import HomeCalls
@@ -12,7 +10,6 @@ from everwrite.server.requests.deferred.previous_release import PreviousRelease
 from everwrite.server.requests.deferred.stages import Stages
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.requests.sessions.fetches import Fetches
-from everwrite.server.requests.sessions.whole_reads import WholeReads
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
@@ -23,17 +20,9 @@ __all__ = ["assemble_intake"]
 
 
 def assemble_intake(
-    core: Core,
-    redis: RedisServer,
-    messaging: Messaging,
-    routing: Routing,
-    multi_node: MultiNode,
-    is_partial: Callable[[], object] = bool,
+    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, multi_node: MultiNode
 ) -> Intake:
-    """Build the service for requests with a session token or a cross-region consistency level.
-
-    `is_partial` is that of `WholeReads`.
-    """
+    """Build the service for requests with a session token or a cross-region consistency level."""
     store, peers, seconds = core.store, core.replicator.peers, core.config.request_timeout_ms / 1000
     frontend, coordination, remote, homes = redis.frontend, routing.coordination, routing.remote, routing.homes
     gate, forwarder, guard = routing.residency, routing.forwarder, routing.fence_guard
@@ -52,10 +41,8 @@ def assemble_intake(
     retired.watchers.append(lambda: setattr(frontend, "retired", retired.vector))
     sessions = Sessions(store, messaging.arrivals, fetches, core.membership.rings, peers.ahead, lambda: retired.vector)
     calls = HomeCalls(homes, forwarder, PreviousRelease(store, routing.shown, remote, direct))
-    whole_reads = WholeReads(store, frontend, fetches, is_partial)
-    core.replicator.partial_copies.watchers.append(whole_reads.begin)
     stages = Stages(
         store, frontend, coordination, remote, routing.serial, homes, guard, sessions, multi_node.watermarks, calls,
-        whole_reads, routing.across, core.replicator.refetches.is_damaged, gate.admit_quorum,
+        routing.across, core.replicator.refetches.is_damaged, gate.admit_quorum,
     )  # fmt: skip
     return Intake(stages, seconds, Elsewhere(gate, remote, direct))

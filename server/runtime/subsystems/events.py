@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from everwrite.server.replication.protocol import effects
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.messaging import Messaging
@@ -33,5 +32,4 @@ class Events:
         messaging.transport.watch_log(messaging.arrivals, redis.frontend, messaging.pubsub, self.feed.source)
         core.replicator.filling.watch_entries(redis.frontend.scripts.invalidate)
         routing.subscribe(messaging.transport)
-        messaging.transport.subscribe(effects.PubSubReceived, messaging.pubsub.received)
         redis.control.add(feed_commands(self.feed.subscriptions, redis.access))

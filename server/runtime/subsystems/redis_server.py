@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 import trio
@@ -96,8 +97,13 @@ class RedisServer:
             on_overuse=note,
         )
         core.replicator.pubsub = router
+
+        def silence(node: str) -> float:
+            links = (peer.receiver for peer in core.membership.members() if peer.node == node)
+            return max((trio.current_time() - link.session.heard_at for link in links if link), default=math.inf)
+
         pubsub = PubSub(
-            self.store, self.frontend, config, router, peering.transport.perform, core.other_data_nodes, note
+            self.store, self.frontend, config, router, peering.transport.perform, core.other_data_nodes, note, silence
         )
         add_pubsub(self.control, pubsub)
         self.control.start_diagnostics(pubsub.pushes.send)

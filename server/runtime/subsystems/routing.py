@@ -141,7 +141,7 @@ class Routing:
         self.coordination.ring_watchers.extend([serial.ring_changed, lambda _moved: across.ring_changed()])
         self.shown = ShownStates(store, messaging.arrivals, across, transport.local_write)
         coordination, remote = self.coordination, self.remote
-        logs = RegionLogs(store, messaging.arrivals, coordination, remote, homes)
+        self.logs = logs = RegionLogs(store, messaging.arrivals, coordination, remote, homes)
         self.forwarder = HomeForwarder(
             store, frontend, homes, logs, remote, tunnelled=tunnelled, earliest_ms=self._earliest_ms,
             is_served=lambda: replicator.version.current.release >= Release(0, 7) or bool(homes.table.order_moves()),

@@ -1,13 +1,20 @@
 """The checks of the combination test's operation `partition`, on two regions without other load."""
 
+import os
+import random
 import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 from tests.combination import partitions
 from tests.combination.cluster import FIRST_REGION, Cluster
-from tests.combination.network import Network
+from tests.combination.connection import Connection
+from tests.combination.findings import until
+from tests.combination.network import Network, Speed
 
 pytestmark = pytest.mark.soak
 
@@ -34,6 +41,63 @@ def test_the_feed_takes_back_a_change_that_the_next_region_lacks(cluster):
     assert partitions.feed_without_a_change(cluster, "r1") == "snapshot_begin"
 
 
-def test_reads_of_several_keys_show_whole_transactions_in_a_resync(cluster):
+def test_a_subscriber_reads_the_write_before_a_message(cluster):
+    assert partitions.reads_after_messages(cluster, "r1") == {b"new"}
+
+
+def test_commands_see_whole_transactions_in_a_resync(cluster):
     assert partitions.totals_in_a_resync(cluster, "r1") == {200}
     assert any("resync" in node.background.output() for node in cluster.nodes)
+
+
+def test_readers_keep_up_with_transactions_during_a_resync_and_stop_fetching_after_it(cluster):
+    """Each transaction increments both counters of a pair."""
+    pairs, done = [(f"a:{number}", f"z:{number}") for number in range(200)], threading.Event()
+    script = "return {redis.call('GET', ARGV[1]), redis.call('GET', KEYS[1])}"
+
+    def write():
+        with Connection(cluster.first_up(FIRST_REGION), partitions.DATABASE) as connection:
+            while not done.wait(0.005):
+                connection.pipeline([("MULTI",), *(("INCR", key) for key in random.choice(pairs)), ("EXEC",)])
+
+    def read(node):
+        reads = 0
+        with Connection(node, partitions.DATABASE) as connection:
+            while not done.wait(0.005):
+                pair = random.choice(pairs)
+                assert len({*connection.call("MGET", *random.choice(pairs))}) == 1
+                assert len({*connection.call("EVAL_RO", script, 1, *random.choice(pairs))}) == 1
+                first, second = (int(connection.call("GET", key) or 0) for key in pair)
+                assert first <= second
+                connection.call("INCR", "local")
+                reads += 1
+        return reads
+
+    def questions():
+        return sum(cluster.get(node, "/v1/status")["frontend"]["questions"] for node in cluster.up("r1"))
+
+    def is_quiet():
+        before = questions()
+        time.sleep(1)
+        return questions() == before
+
+    cluster.network.block(links := partitions.links_of(cluster, "r1"))
+    with ThreadPoolExecutor(8) as pool:
+        try:
+            writer = pool.submit(write)
+            with Connection(cluster.first_up(FIRST_REGION), partitions.DATABASE) as connection:
+                for page in partitions.PAGES:
+                    connection.call("SET", page, os.urandom(20_000))
+            until(lambda: partitions.cut_log(cluster.first_up(FIRST_REGION)), "the log is cut")
+            asked, readers = questions(), [pool.submit(read, node) for node in cluster.up("r1") * 2]
+            cluster.network.heal(reset=True)
+            cluster.network.throttle(links, Speed(0.005, 2_000_000))
+            until(lambda: cluster.command("r1", partitions.DATABASE, "DBSIZE") > 650, "the keys arrive")
+            until(is_quiet, "reads are local again")
+        finally:
+            done.set()
+            cluster.network.heal(reset=False)
+        writer.result()
+        assert all(each.result() for each in readers)
+        print(questions() - asked, [each.result() for each in readers])
+        assert questions() > asked

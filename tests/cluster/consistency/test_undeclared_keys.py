@@ -134,6 +134,16 @@ def test_a_script_with_new_key_names_in_each_run_writes_and_publishes_once(conne
     assert local.keys("at:*") == connect("fast", "ONE").keys("at:*") == [key]
 
 
+def test_a_chain_of_stale_keys_is_followed_or_refused(connect):
+    local, reader = connect("slow", "ONE"), connect("fast")
+    for number in range(30):
+        local.set(f"chain:{number}", f"chain:{number + 1}")
+    script = "local key = 'chain:0' for _ = 1, ARGV[1] do key = redis.call('GET', key) or 'absent' end return key"
+    assert reader.eval(script, 0, 5) == b"chain:5"
+    with pytest.raises(redis.ResponseError, match="pass them in KEYS"):
+        reader.eval(script, 0, 30)
+
+
 def test_every_script_of_a_transaction_reads_from_the_other_region_and_writes_once(connect):
     local, transaction, keys = connect("slow", "ONE"), connect("fast").pipeline(), [b"many:%d" % n for n in range(5)]
     for key in keys:

@@ -40,3 +40,25 @@ def test_subscribers_get_it_once_although_the_leader_died_before_the_acknowledge
         clients[0].publish("news", "last")
         for subscriber in subscribers:
             assert [subscriber.get_message(timeout=30)["data"] for _ in range(2)] == [b"ready", b"last"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("size", [3, 4], ids=["whole", "sharded"])
+def test_keys_that_expire_during_an_election_are_announced(tmp_path, size):
+    with ExitStack() as stack:
+        region = Region(tmp_path, size, "--notify-keyspace-events=Ex", "--spread=true")
+        stack.callback(region.end)
+        region.start().wait_leaders()
+        leader = leader_of(region, "key:0")
+        client = stack.enter_context(next(node for node in region.nodes if node is not leader).client())
+        subscriber = stack.enter_context(client.pubsub(ignore_subscribe_messages=True))
+        subscriber.subscribe("__keyevent@0__:expired")
+        keys = [b"key:%d" % number for number in range(60)]
+        for number, key in enumerate(keys):
+            client.set(key, 1, px=1000 + 50 * number)
+        leader.end()
+        heard = []
+        while len(set(heard)) < len(keys):
+            heard.append(eventually(lambda: subscriber.get_message(timeout=0.1))["data"])
+        assert set(heard) == set(keys)
+        assert len(heard) < len(keys) + 10, "only keys from since the last heartbeat may be announced twice"

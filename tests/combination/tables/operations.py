@@ -16,6 +16,7 @@ from tests.combination import (
     checks,
     copies,
     erasure,
+    handoffs,
     partitions,
     plans,
     races,
@@ -215,6 +216,15 @@ def drain(run, rng, fault):
     checks.health_checks(run.cluster, region)
 
 
+@operation("lost stand-in", needs=partitions.is_possible, quiet=True)
+def lost_stand_in(run, rng, fault):
+    region = _vacate(run, rng)
+    if (counts := partitions.counts_around_a_restore(run.cluster, region)) != [1, 2]:
+        run.report("a restore repeats no write of the stand-in", region, repr(counts))
+    with fault:
+        run.load.advance()
+
+
 @operation("fail region", "region fail", needs=lambda shape: shape.regions > 1)
 def fail_region(run, rng, fault):
     region = rng.choice(run.cluster.regions[1:])
@@ -356,6 +366,7 @@ operation("residency", needs=lambda shape: shape.regions > 1)(residency.restrict
 operation("erase")(erasure.erase_and_search)
 _INDEX_COMMANDS = "FT.CREATE", "FT.ALTER", "FT.ALIASADD", "FT.ALIASUPDATE", "FT.ALIASDEL", "FT.DROPINDEX"
 operation("reindex", *_INDEX_COMMANDS, quiet=True)(search.drop_and_create)
+operation("hand off", needs=lambda shape: shape.nodes >= REPLICAS and not shape.mixed, quiet=True)(handoffs.hand_off)
 operation("limited user")(users.limit_user)
 operation("race", needs=races.is_possible, quiet=True)(races.race)
 operation("partition", needs=partitions.is_possible, quiet=True)(partitions.partition)

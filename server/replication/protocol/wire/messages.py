@@ -44,6 +44,7 @@ __all__ = [
     "Monitor",
     "PartsTaken",
     "Positions",
+    "Preceding",
     "Probe",
     "Published",
     "PublishedAck",
@@ -490,6 +491,14 @@ class SubscriptionsAck(msgspec.Struct, array_like=True, frozen=True, tag=32):
     version: Unsigned
 
 
+class Preceding(msgspec.Struct, array_like=True, frozen=True):
+    """The region that has published some messages, and its `Frontier` at that time."""
+
+    region: Annotated[str, msgspec.Meta(max_length=128)]
+    leaders: Vector
+    others: Vector
+
+
 class Published(msgspec.Struct, array_like=True, frozen=True, tag=33):
     """From the sender: pub/sub messages (kind, channel, payload).
 
@@ -501,6 +510,7 @@ class Published(msgspec.Struct, array_like=True, frozen=True, tag=33):
     region: Annotated[str, msgspec.Meta(max_length=128)] = ""
     hops: Unsigned = 0
     leader: Unsigned = 0
+    preceding: Preceding | None = None
 
 
 class PublishedAck(msgspec.Struct, array_like=True, frozen=True, tag=34):

@@ -24,8 +24,6 @@ BOUNDED: Final = 256
 PACED: Final = 512
 # Never sent. The link that the batch came on has a backlog.
 CONGESTED: Final = 1024
-# Never sent. The keys were checked for parts of transactions; see requests/sessions/whole_reads.py.
-WHOLE: Final = 4096
 
 # The target would run a write outside its tenure, so the sender must not ask for recorded replies.
 WOULD_DEFER: Final = "a deferred write cannot be recorded"

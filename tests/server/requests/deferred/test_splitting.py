@@ -68,7 +68,6 @@ async def test_a_wait_knows_which_nodes_have_run_a_command_that_was_divided() ->
     stages.frontend.key_map.view = int
     stages.remote.run_commands = lambda text, *more: more[-1](b":1\r\n", 1 if b"a1" in text else 4)
     client = MagicMock(id=7, wrote_at=0b1000, across=0, level=2, positions=None, take_patience=float)
-    stages.whole_reads.takes.return_value = False
     Intake(stages, 1.0)(client, [b"DEL", b"a1", b"c1", b"c2"])
     stages.frontend.reply.assert_called_once_with(7, b":2\r\n")
     assert client.wrote_at == 0b1101

@@ -6,7 +6,13 @@ import pytest
 
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived
-from everwrite.server.replication.protocol.wire.messages import Published, RouteCounts, Subscriptions, WatchRoutes
+from everwrite.server.replication.protocol.wire.messages import (
+    Preceding,
+    Published,
+    RouteCounts,
+    Subscriptions,
+    WatchRoutes,
+)
 from everwrite.server.requests.pubsub import router as routing
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.topics import (
@@ -22,6 +28,8 @@ from everwrite.server.requests.pubsub.topics import (
 from tests.support import replication
 from tests.support.replication import Network, messages, one_region, regions_of
 
+PRECEDING = Preceding("source", {1: 10}, {2: 20})
+
 
 class Node(replication.Node):
     """A node with a router. `heard`: the messages that have come."""
@@ -29,6 +37,7 @@ class Node(replication.Node):
     def boot(self) -> None:
         super().boot()
         self.heard: list[Publication] = []
+        self.preceding = {}
         self.router = Router(
             self.identity.region, self.replicator.hubs, detours=lambda: self.replicator.monitor.message_detours
         )
@@ -39,6 +48,7 @@ class Node(replication.Node):
         for effect in effects:
             if isinstance(effect, PubSubReceived):
                 self.heard += effect.messages
+                self.preceding |= dict.fromkeys(effect.messages, effect.preceding)
 
     def subscribe(self, kind: int, name: bytes, change: int = 1) -> None:
         self.router.subscribe((kind, name), change)
@@ -49,6 +59,8 @@ class Node(replication.Node):
 
     def publish(self, *published: Publication) -> None:
         self.perform(self.router.publish(published))
+        crossing = [message for message in published if message[0] in (CHANNEL, SHARD, USES)]
+        self.perform(self.router.publish_abroad(0, crossing, PRECEDING))
 
     def payloads(self) -> list[bytes]:
         return [payload for kind, _, payload in self.heard if kind != FLUSH]
@@ -165,6 +177,7 @@ def test_a_message_crosses_to_each_region_once_and_survives_its_gateway():
     network.run(0.2)
     assert nodes["us-b"].payloads() == [b"1", b"here", b"key", b"2"]
     assert nodes["eu-a"].payloads() == nodes["eu-b"].payloads() == [b"1", b"2"]
+    assert [nodes[name].preceding[CHANNEL, b"c", b"1"] for name in ("us-b", "eu-a", "eu-b")] == [None, *[PRECEDING] * 2]
     assert len(messages(source, Published)) == 2
     gateway, other = sorted((nodes["eu-a"], nodes["eu-b"]), key=lambda node: -node.router.sent)
     gateway.halt()
@@ -286,3 +299,18 @@ def test_each_message_arrives_once_around_lost_links(lost):
     for other in others:
         network.heal(near[0].name, other.name)
     exchange()
+
+
+def test_the_topics_of_all_regions_share_a_budget_that_a_small_node_may_exceed(monkeypatch):
+    monkeypatch.setattr(routing, "TOPICS_BYTES_MAX", 100_000)
+    network = regions_of(1)
+    a, b, c = network.nodes.values()
+    for node in (a, b):
+        assert not node.router.is_full
+        node.subscribe(CHANNEL, node.name.encode() + bytes(60_000), 2)
+        network.run(0.5)
+    c.subscribe(CHANNEL, b"small")
+    assert [node.router.is_full for node in (a, b, c)] == [True, True, False]
+    a.subscribe(CHANNEL, a.name.encode() + bytes(60_000), -2)
+    network.run(0.5)
+    assert not b.router.is_full

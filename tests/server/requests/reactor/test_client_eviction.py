@@ -125,6 +125,14 @@ def test_a_client_that_leaks_subscriptions_is_refused_and_then_gives_way(tmp_pat
         eventually(lambda: count(host, "buffer_bytes") < MIB // 4)
 
 
+def test_a_cluster_without_memory_for_channels_takes_only_known_ones(tmp_path: Path, monkeypatch):
+    with served(tmp_path) as host, host.connect() as first, host.connect() as second:
+        first.ask("SUBSCRIBE", "known")
+        monkeypatch.setattr(type(host.pubsub.router), "is_full", True)
+        assert second.ask("SUBSCRIBE", "known", "new").startswith(b"-ERR the cluster's memory for channel names")
+        assert second.ask("SUBSCRIBE", "known").endswith(b"known\r\n:1\r\n")
+
+
 @pytest.mark.slow
 def test_subscriptions_count_once_and_only_while_they_last(tmp_path: Path):
     with served(tmp_path, buffer_bytes_max=MIB) as host, host.connect() as peer:

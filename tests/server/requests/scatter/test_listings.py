@@ -63,6 +63,41 @@ def test_a_flush_at_a_leader_that_is_catching_up_runs_in_steps(tmp_path) -> None
         assert peer.reply() == b"+IN STEPS\r\n"
 
 
+@pytest.mark.parametrize(
+    ("commands", "reply", "left"),
+    [
+        (["MULTI", "INCR runs", "DBSIZE", "EXEC"], b"*2\r\n:1\r\n:2\r\n", 2),
+        (["MULTI", "KEYS *", "EXEC"], b"*1\r\n*1\r\n$6\r\nmissed\r\n", 1),
+        (["MULTI", "FLUSHDB", "EXEC"], b"*1\r\n+OK\r\n", 0),
+        (["EVAL return(redis.pcall('SCAN',0)[2][1]) 0"], b"$6\r\nmissed\r\n", 1),
+        (["EVAL return(redis.call('RANDOMKEY')) 0"], b"$6\r\nmissed\r\n", 1),
+        (["EVAL redis.call('FLUSHALL') 0"], b"$-1\r\n", 0),
+        (["SWAPDB 0 1"], b"+OK\r\n", 1),
+    ],
+    ids=lambda value: " ".join(value) if isinstance(value, list) else "",
+)
+def test_an_enclosed_listing_waits_until_the_leader_has_caught_up(tmp_path, commands, reply, left) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node, replies = Leased(host), []
+
+        def serve() -> int:
+            while node.asked:
+                node.answer_all()
+            node.acknowledge()
+            replies.extend(peer.arrived())
+            return len(replies)
+
+        node.lead(catching_up=ALL)
+        peer.send(b"".join(request(*command.split()) for command in commands))
+        node.tick(lambda: serve() == len(commands) or node.count("questions") > 1)
+        assert len(replies) == len(commands) - 1
+        host.store[b"missed"] = b"1"
+        node.lead()
+        node.tick(lambda: serve() == len(commands))
+        assert (replies[-1], host.store.key_count()) == (reply, left)
+        assert (b"missed" in host.store) == (left > 0 and commands != ["SWAPDB 0 1"])
+
+
 def test_a_listing_at_the_leader_waits_for_the_writes_that_it_shows(tmp_path) -> None:
     with ticking(tmp_path) as host, host.connect() as peer:
         node = Leased(host)

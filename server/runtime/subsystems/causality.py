@@ -1,0 +1,38 @@
+"""What keeps clients from seeing another region's keys and messages ahead of its log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from everwrite.server.replication.protocol.effects import PubSubReceived
+from everwrite.server.requests.sessions.causal_messages import CausalMessages
+from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.requests.sessions.whole_reads import WholeReads
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.routing import Routing
+
+__all__ = ["Causality"]
+
+
+class Causality:
+    """`is_partial()`: whether a node of this region reports a partial copy."""
+
+    def __init__(
+        self,
+        core: Core,
+        redis: RedisServer,
+        messaging: Messaging,
+        routing: Routing,
+        sessions: Sessions,
+        is_partial: Callable[[], object],
+    ) -> None:
+        store, questions, pubsub = core.store, messaging.outbound.questions, messaging.pubsub
+        self.whole_reads = WholeReads(store, redis.frontend, questions, messaging.arrivals, sessions, is_partial)
+        core.replicator.partial_copies.watchers.append(self.whole_reads.begin)
+        self.messages = CausalMessages(
+            store, core.config.region, pubsub, routing.logs, lambda: routing.forwarder.is_enabled, is_partial
+        )
+        pubsub.send_abroad = self.messages.send
+        messaging.transport.subscribe(PubSubReceived, self.messages.received)

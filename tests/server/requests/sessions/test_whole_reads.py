@@ -1,0 +1,142 @@
+"""Commands see whole transactions of a region whose keys arrive ahead of its log."""
+
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+import trio
+
+from everwrite.replica.repair.read_repair import keys_in
+from everwrite.server.replication.protocol.wire.request_kinds import FETCH
+from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.requests.rpc.rpc import Outcome
+from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.requests.sessions.fetches import Fetches
+from everwrite.server.requests.sessions.whole_reads import REVIEW_SECONDS, WholeReads
+from tests.support.doubles.leased import Leased
+from tests.support.doubles.leveled import Leveled, silent
+from tests.support.serving import request, ticking
+from tests.support.stores import open_store
+
+
+def fetches_of(store, ask=None):
+    remote = SimpleNamespace(servers={}, ask=ask)
+    coordination = SimpleNamespace(node="n", coordinators_of=lambda _: [], serves=lambda _: True, loading=False)
+    fetches = Fetches(
+        store, coordination, remote, Arrivals(store), regions=lambda: {"far": ["far/n"]}, holders=lambda _: (),
+        timeout_seconds=2.0, check_owned=AsyncMock(),
+    )  # fmt: skip
+    return fetches, remote.servers[FETCH]
+
+
+class Resync:
+    """`here` has the key `a` of `there`, which has also written `b`."""
+
+    def __init__(self, here, there, *, atomic):
+        self.here, self.there, self.asked, self.answers, self.partial = here, there, 0, True, True
+        if atomic:
+            with there.batch() as batch:
+                batch.put(b"a", b"new")
+                batch.put(b"b", b"new")
+        else:
+            there[b"a"] = there[b"b"] = b"new"
+        here.join_states(there.answer(here.question([b"a"])))
+        self.arrivals, (fetches, _), (_, self._serve) = Arrivals(here), fetches_of(here, self._ask), fetches_of(there)
+        frontend = SimpleNamespace(set_partial=lambda *mode: setattr(self, "mode", mode))
+        sessions, questions = Sessions(here, self.arrivals, fetches), SimpleNamespace(settle=None)
+        self.reads = WholeReads(here, frontend, questions, self.arrivals, sessions, lambda: self.partial)
+        self.reads.begin()
+
+    async def _ask(self, _node, _kind, payload, seconds):
+        self.asked += 1
+        await trio.sleep(0.1 if self.answers else seconds)
+        return Outcome(await self._serve(payload, seconds) if self.answers else None)
+
+    async def get(self, key):
+        await self.reads.settle([key], trio.current_time() + 2)
+        return self.here.get(key)
+
+    async def review(self):
+        await trio.sleep(REVIEW_SECONDS)
+        self.reads.review()
+
+
+@asynccontextmanager
+async def resync(*, atomic=True):
+    with open_store(1) as here, open_store(2) as there:
+        yield Resync(here, there, atomic=atomic)
+
+
+@pytest.mark.trio
+async def test_keys_are_fetched_from_the_first_read_of_a_new_one_until_the_log_arrives(autojump_clock):
+    async with resync() as node:
+        assert (await node.get(b"b"), node.asked, node.mode) == (None, 0, (True, False))
+        assert (await node.get(b"a"), node.mode) == (b"new", (True, True))
+        await node.review()
+        await node.review()
+        assert await node.get(b"b") == b"new"
+        for batch in node.there.changes({}):
+            node.here.apply(batch)
+        assert (await node.get(b"c"), node.asked, node.mode) == (None, 2, (True, False))
+        node.partial = False
+        await node.review()
+        await node.review()
+        assert node.mode == (False, False)
+
+
+@pytest.mark.trio
+async def test_a_resync_without_transactions_costs_one_fetch(autojump_clock):
+    async with resync(atomic=False) as node:
+        assert [await node.get(key) for key in (b"a", b"a", b"b")] == [b"new", b"new", None]
+        assert (node.asked, node.mode) == (1, (True, False))
+
+
+@pytest.mark.trio
+async def test_a_silent_region_delays_one_read_and_is_asked_again_later(autojump_clock):
+    async with resync() as node:
+        node.answers = False
+        assert [await node.get(key) for key in (b"a", b"a")] == [b"new"] * 2
+        assert trio.current_time() == pytest.approx(1.0)
+        node.answers = True
+        await node.review()
+        assert await node.get(b"b") == b"new"
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize(
+    ("commands", "questions"),
+    [
+        (["GET old", "SET ahead 1", "INCR ahead", "PING"], []),
+        (["GET ahead", "GET old", "PING", "GET old"], [["ahead", "old"]]),
+        (["SETNX ahead 1"], [["ahead"]]),
+        (["MULTI", "GET ahead", "SET old 1", "EXEC"], [["ahead", "old"]]),
+        (["EVAL return(redis.call('GET','ahead')) 1 old"], [["ahead", "old"]]),
+        (["EVAL return(redis.call('GET','old')) 0"], []),
+    ],
+    ids=str,
+)
+def test_the_reactor_asks_without_a_quorum_about_keys_that_are_ahead(tmp_path, nodes, commands, questions):
+    with ticking(tmp_path) as host, host.connect() as peer, open_store(2) as there:
+        node, asked, replies = Leveled(host) if nodes == 1 else Leased(host), [], []
+        there[b"ahead"] = b"1"
+        host.store.join_states(there.answer(host.store.question([b"ahead"])))
+        host.frontend.set_partial(True, False)
+        if nodes > 1:
+            node.lead()
+
+        def serve():
+            while node.asked:
+                [(mask, _, question)] = node.asked[0][2]
+                asked.append((mask, sorted({key.decode() for key in keys_in(question) if key})))
+                node.answer_all()
+            if nodes > 1:
+                node.acknowledge()
+            replies.extend(peer.arrived())
+            return len(replies) == len(commands)
+
+        peer.send(b"".join(request(*command.split()) for command in commands))
+        node.tick(serve)
+        assert asked == [(0, keys) for keys in questions]
+        assert silent(peer)
+        assert not any(reply.startswith(b"-") for reply in replies)
