@@ -126,8 +126,8 @@ class PubSub:
         self.message_watchers: list[Callable[[int, int, int, bytes], None]] = []
         # They get the payload of another node's `share_uses`.
         self.use_watchers: list[Callable[[bytes], None]] = []
-        # It takes the messages for other regions; see sessions/causal_messages.py.
-        self.send_abroad: Callable[[int, list[Publication]], None] = self.publish_abroad
+        # They get the arguments for `publish_abroad`; see sessions/causal_messages.py.
+        self.crossing_watchers: list[Callable[[int, list[Publication]], None]] = []
         self._timer = trio.CancelScope()
         self._events.listen(self)
         self._arrange()
@@ -246,14 +246,14 @@ class PubSub:
         if tags := {region_tag(each[0]) for each in messages if each[0] >= DATABASES}:
             for tag in sorted(tags):
                 theirs = [(kind - tag, name, payload) for kind, name, payload in messages if region_tag(kind) == tag]
-                self.send_abroad(tag, theirs)
+                self._cross(tag, theirs)
             messages = [each for each in messages if each[0] < DATABASES]
         if messages:
             self._perform(self.router.publish(messages))
             heard = [interest.receivers for interest in self.router.elsewhere if any(interest.counts)]
             shared = (each for each in messages if each[0] in (CHANNEL, SHARD)) if heard else ()
             if crossing := [each for each in shared if any(receivers(each[0], each[1]) for receivers in heard)]:
-                self.send_abroad(0, crossing)
+                self._cross(0, crossing)
             self._deliver_here(messages)
         self._advance()
 
@@ -402,6 +402,10 @@ class PubSub:
         if self._watches_expiry and not self._unled:
             lag = max((self._silence(node) + EXPIRY_SECONDS for node, _ in self._leaders.leaders), default=0.0)
             self._announced_ms = max(self._announced_ms, self._store.wall_ms() - 1000 * lag)
+
+    def _cross(self, tag: int, messages: list[Publication]) -> None:
+        for watcher in self.crossing_watchers:
+            watcher(tag, messages)
 
     def _reached(self, regional: bool) -> list[Interest]:
         return [self.router.region] if regional else [self.router.region, *self.router.elsewhere]

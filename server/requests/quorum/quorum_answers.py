@@ -40,7 +40,7 @@ class QuorumAnswers:
         if (question := self._questions.answered(answered)) is None:
             return
         keys, succeeded = question.keys, question.received >= question.required
-        if keys and succeeded and (self._questions.settle is not None or not self._coordination.is_replicated(keys)):
+        if keys and succeeded and (self._questions.settlers or not self._coordination.is_replicated(keys)):
             self._complete_later(question)
         else:
             self._go_on(question)
@@ -57,8 +57,8 @@ class QuorumAnswers:
         try:
             if question.in_takeover and (unsafe := [key for key in dict.fromkeys(keys) if not is_replicated([key])]):
                 await self._across.hold(unsafe, question.deadline - trio.current_time(), large=True)
-            if self._questions.settle is not None:
-                await self._questions.settle(keys, question.deadline)
+            for settle in [*self._questions.settlers]:
+                await settle(keys, question.deadline)
         except EverwriteError:
             question.received = question.required - 1
         self._go_on(question)

@@ -39,13 +39,13 @@ class Questions:
 
     Attributes:
         in_takeover: This node is catching up as a new leader.
-        settle: `WholeReads.settle`, while keys may be ahead of their logs.
+        settlers: Each question waits for them, with its keys and its deadline; see `WholeReads`.
         watchers: They get the questions that need no quorum.
     """
 
     def __init__(self, transport: Transport, members: Members) -> None:
         self.in_takeover = False
-        self.settle: Callable[[Sequence[bytes], float], Awaitable[None]] | None = None
+        self.settlers: list[Callable[[Sequence[bytes], float], Awaitable[None]]] = []
         self.watchers: list[Callable[[Question], None]] = []
         self._transport, self._members = transport, members
         # By token: the question, whether this node is a replica of the part, and the answers that it needs.
@@ -54,7 +54,7 @@ class Questions:
     def ask(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
         """Ask the members of each part; see `Frontend`."""
         question = Question(number, len(parts), in_takeover=self.in_takeover)
-        if self.in_takeover or self.settle is not None:
+        if self.in_takeover or self.settlers:
             question.keys = [key for _, _, text in parts for key in keys_in(text)]
             question.deadline = trio.current_time() + seconds
         if parts and not parts[0][0]:

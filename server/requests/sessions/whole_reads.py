@@ -46,7 +46,8 @@ class WholeReads:
         sessions: Sessions,
         is_partial: Callable[[], object],
     ) -> None:
-        self._store, self._frontend, self._questions = store, frontend, questions
+        self._store, self._frontend = store, frontend
+        self._settlers = questions.settlers  # empty unless keys may be ahead
         self._arrivals, self._sessions, self._is_partial = arrivals, sessions, is_partial
         self._shown: dict[int, int] = {}  # covers every key that a command has seen ahead of its log
         self._plain: dict[int, int] = {}  # the missing part of each log has no transaction up to here
@@ -56,15 +57,15 @@ class WholeReads:
 
     def begin(self) -> None:
         """States are being joined ahead of their log. No command may run between that and this call."""
-        self._joined, self._questions.settle = True, self.settle
+        self._joined, self._settlers[:] = True, [self.settle]
         self._tell_frontend()
 
     def review(self) -> None:
         """End the checks once the logs have caught up. Call it periodically."""
-        if self._questions.settle is None or trio.current_time() < self._review_at:
+        if not self._settlers or trio.current_time() < self._review_at:
             return
         if not (self._joined or self._is_partial()):
-            self._shown, self._plain, self._questions.settle = {}, {}, None
+            self._shown, self._plain, self._settlers[:] = {}, {}, []
         self._joined, self._waived, self._review_at = False, {}, trio.current_time() + REVIEW_SECONDS
         self._tell_frontend()
 
@@ -93,7 +94,7 @@ class WholeReads:
         return {origin: at for origin, at in missing.items() if at > known.get(origin, 0)}
 
     def _tell_frontend(self) -> None:
-        self._frontend.set_partial(self._questions.settle is not None, bool(self._lacking(self._shown)))
+        self._frontend.set_partial(bool(self._settlers), bool(self._lacking(self._shown)))
 
     async def _obtain(self, keys: Sequence[bytes], positions: dict[int, int], until: float) -> dict[int, int] | None:
         """Bring the keys to these positions. Returns others that they have reached too; None if that has failed."""

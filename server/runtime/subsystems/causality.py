@@ -34,5 +34,5 @@ class Causality:
         self.messages = CausalMessages(
             store, core.config.region, pubsub, routing.logs, lambda: routing.forwarder.is_enabled, is_partial
         )
-        pubsub.send_abroad = self.messages.send
+        pubsub.crossing_watchers.append(self.messages.send)
         messaging.transport.subscribe(PubSubReceived, self.messages.received)

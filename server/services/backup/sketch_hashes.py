@@ -8,9 +8,9 @@ __all__ = ["mixing_warning"]
 
 _WARNINGS: Final = {
     ("everwrite,redis", True): "this cluster's own HyperLogLogs keep the hash function of release 0.4, so a union of "
-    "one of them with one of the {} ones counts their common items twice",
+    "one of them with one of the {} ones is refused",
     ("redis,everwrite", False): "some {} HyperLogLogs keep the hash function of release 0.4, so a union of one "
-    "of them with one of this cluster's own counts their common items twice",
+    "of them with one of this cluster's own is refused",
 }
 
 

@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import sys
 import threading
 import time
@@ -10,6 +11,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.cluster.processes import http_get
 from tests.combination import partitions
 from tests.combination.cluster import FIRST_REGION, Cluster
 from tests.combination.connection import Connection
@@ -74,7 +76,8 @@ def test_readers_keep_up_with_transactions_during_a_resync_and_stop_fetching_aft
         return reads
 
     def questions():
-        return sum(cluster.get(node, "/v1/status")["frontend"]["questions"] for node in cluster.up("r1"))
+        pages = (http_get(node.http_port, "/metrics")[1] for node in cluster.up("r1"))
+        return sum(float(re.search(rb"(?m)^everwrite_redis_commands_asked_total\S* (.+)", page)[1]) for page in pages)
 
     def is_quiet():
         before = questions()
@@ -99,5 +102,4 @@ def test_readers_keep_up_with_transactions_during_a_resync_and_stop_fetching_aft
             cluster.network.heal(reset=False)
         writer.result()
         assert all(each.result() for each in readers)
-        print(questions() - asked, [each.result() for each in readers])
         assert questions() > asked

@@ -44,7 +44,7 @@ class Resync:
         here.join_states(there.answer(here.question([b"a"])))
         self.arrivals, (fetches, _), (_, self._serve) = Arrivals(here), fetches_of(here, self._ask), fetches_of(there)
         frontend = SimpleNamespace(set_partial=lambda *mode: setattr(self, "mode", mode))
-        sessions, questions = Sessions(here, self.arrivals, fetches), SimpleNamespace(settle=None)
+        sessions, questions = Sessions(here, self.arrivals, fetches), SimpleNamespace(settlers=[])
         self.reads = WholeReads(here, frontend, questions, self.arrivals, sessions, lambda: self.partial)
         self.reads.begin()
 
