@@ -14,7 +14,9 @@ from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, 
 from everwrite.server.commands.resp.dispatch cimport Command, Family, arity_fits
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.access cimport judge_command
-from everwrite.server.requests.connections.connection cimport AWAITS_ATTEMPT, Connection, Pausing, is_bound, monotonic_ns
+from everwrite.server.requests.connections.connection cimport (
+    AWAITS_ATTEMPT, Connection, Pausing, is_bound, monotonic_ns,
+)
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
 from everwrite.server.requests.connections.databases cimport store_keys

@@ -53,7 +53,7 @@ cdef class Events:
     cdef ChangeCursor ttl_changes       # finds the TTLs that arrive behind `expiry_cursor`
     cdef readonly int64_t expired_until_ms      # all expiry times up to this one have been reported
     cdef Buffer expiry_cursor           # the first entry of the expiry index that has not been
-    cdef int64_t replay_until_ms        # up to this expiry time, only the keys of the partitions `replayed` are reported
+    cdef int64_t replay_until_ms        # up to this expiry time, only keys of the partitions `replayed` are reported
     cdef object replayed                # a bit mask
     cdef Buffer preload_cursor          # the first whose key may not be in memory
 
