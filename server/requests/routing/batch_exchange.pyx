@@ -2,7 +2,7 @@
 
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
-from libc.string cimport memcmp, memmove, memset
+from libc.string cimport memcmp, memmove, memset, strlen
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
 
@@ -19,6 +19,7 @@ from everwrite.server.requests.routing.batches cimport (
     BATCH_OPEN, BATCH_SENT, LANE_PACED, LANE_UNRECORDED, Batch, batch_find, batch_unlink,
 )
 from everwrite.server.requests.routing.forward_queue cimport MEMBER_GONE, NO_MEMORY, ForwardQueue
+from everwrite.server.requests.routing.levels cimport FLAG_UNORDERED
 from everwrite.server.requests.routing.pacing cimport Pacing
 from everwrite.server.requests.routing.peer_replies cimport (
     OUTCOME_DEPOSED, OUTCOME_NOT_RUN, OUTCOME_READ_TIMEOUT, OUTCOME_UNROUTED, outcome_of,
@@ -55,6 +56,14 @@ cdef dict _REFUSAL_CODES = {text: code for code, text in _REFUSALS.items()}
 cdef inline bint _was_not_run(Slice reply) noexcept nogil:
     """Whether a reply says that the command did not start, which tells nothing of an earlier attempt."""
     return outcome_of(reply) in (OUTCOME_UNROUTED, OUTCOME_READ_TIMEOUT, OUTCOME_NOT_RUN)
+
+
+cdef inline bint _belongs_to_sender(const Slot* slot, Slice reply) noexcept nogil:
+    """Whether a home has stopped a script at a regional key (traces.py), and no later command would overtake it."""
+    cdef const char* text = b"-CROSSSLOT a script at its home"
+    if reply.data[0] != b"-" or slot.next != NULL or slot.flags & FLAG_UNORDERED:
+        return False
+    return reply.size > strlen(text) and memcmp(reply.data, text, strlen(text)) == 0
 
 
 cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:
@@ -436,6 +445,10 @@ cdef class BatchExchange:
         batch.slots[index] = NULL
         if slot != NULL and slot.in_doubt and _was_not_run(reply):
             slot.tried |= member_bit(batch.member)
+            self.queue.route_again(batch, slot)
+        elif slot != NULL and batch.member >= FIRST_AWAY and _belongs_to_sender(slot, reply):
+            slot.flags, slot.homed = slot.flags | FLAG_UNORDERED, False
+            slot.deadline_ns = max(slot.deadline_ns, min(slot.latest_ns, monotonic_ns() + self.queue.levels.timeout_ns))
             self.queue.route_again(batch, slot)
         elif slot != NULL:
             if slot.lease or (slot.writes and self.caching.active):

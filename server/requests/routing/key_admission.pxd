@@ -10,7 +10,7 @@ from everwrite.server.commands.resp.dispatch cimport Call, Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.routing.leaders cimport Leaders
-from everwrite.server.requests.routing.levels cimport HOME_HERE, Levels, is_data_command
+from everwrite.server.requests.routing.levels cimport FLAG_UNORDERED, HOME_HERE, Levels, is_data_command
 from everwrite.server.requests.routing.quorums cimport LEVEL_ONE, Quorums
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport Slice
@@ -49,7 +49,7 @@ cdef class KeyAdmission:
         """A KeyVerdict on the stored keys that a parsed command of the connection declares."""
         self.order_home = 0
         if self.levels.is_ordered(command, p) and self.levels.level_of(c, command, p) != LEVEL_ONE:
-            self.order_home = self.levels.order_home(command, p)
+            self.order_home = 0 if c.batch.flags & FLAG_UNORDERED else self.levels.order_home(command, p)
         if not (self.quorums.sharded or self.levels.home_count or self.levels.across or c.session.across):
             return KEYS_AWAY if self.order_home > HOME_HERE else KEYS_ADMITTED
         return self._judge(c, command, p, NULL) if is_data_command(command, p) else KEYS_ADMITTED

@@ -21,6 +21,9 @@ cdef enum:
     HOME_ARRIVING = 2
     OWNED = 0xffff                      # only in `orders`: all writes of the key go to one region
 
+cdef enum:
+    FLAG_UNORDERED = 8192               # a RequestFlag: the script writes a regional key, so it runs in its region
+
 
 cdef inline bint is_data_command(const Command* command, const Parser* parsed) noexcept nogil:
     """Whether a command is keyed, and has a handler and a valid number of arguments."""

@@ -13,7 +13,7 @@ from everwrite.server.commands.resp.dispatch cimport (
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport FLAG_FOLLOWS, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport NO_MEMBER, ROLE_CATCHING_UP, Leaders
-from everwrite.server.requests.routing.levels cimport HOME_HERE, OWNED, Levels, is_data_command
+from everwrite.server.requests.routing.levels cimport FLAG_UNORDERED, HOME_HERE, OWNED, Levels, is_data_command
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, MEMBERS_MAX, PARTITION_ANY, Placement
 from everwrite.util.coding cimport Slice
 
@@ -90,7 +90,7 @@ cdef class Routes:
             # Python routes its own writes. In a batch they would leave no record, so reply recovery would repeat them.
             return TARGET_HERE
         if self.levels.order_count and self.homes != NULL and command.run != NULL and level != LEVEL_ONE:
-            if flags & FLAG_FOLLOWS or self.levels.is_ordered(command, p):
+            if not flags & FLAG_UNORDERED and (flags & FLAG_FOLLOWS or self.levels.is_ordered(command, p)):
                 home = self.levels.order_home(command, p)
         if home:
             if (target := self._to_order_home(command, p, home)) != TARGET_HERE:

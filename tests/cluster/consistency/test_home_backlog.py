@@ -202,3 +202,13 @@ def test_a_pipeline_of_a_drained_region_sees_its_writes_and_stays_one_batch(node
     assert client.eval("return redis.call('INCR', 'jobs:1')", 0) == 2
     assert client.eval("return redis.call('INCR', 'jobs:1')", 1, "global") == 3
     assert client.get("jobs:1") == b"3"
+
+
+def test_a_script_that_writes_an_undeclared_regional_key_runs_in_its_region(tmp_path):
+    with two_regions(tmp_path, {"buckets.jobs:.scope": "regional"}, 0) as nodes:
+        for number, node in enumerate(nodes):
+            with node.client() as client:
+                assert client.eval("return redis.call('RPUSH', 'jobs:queue', ARGV[1])", 0, number) == 1
+        for number, node in enumerate(nodes):
+            with node.client() as client:
+                assert client.lrange("jobs:queue", 0, -1) == [b"%d" % number]

@@ -244,7 +244,7 @@ def test_a_takeover_has_what_any_survivor_had_and_can_move_on(tmp_path, opened: 
         assert holder.lrange("jobs", 0, -1) == [b"also"]
     with pytest.raises(AssertionError, match="hand it back first"):
         run(lab, "eu-west", "restore", "backups", "--existing=replace")
-    run(lab, "eu-west", "restore", "backups", "--database=1", "--from-region=apac")
+    run(lab, "eu-west", "restore", "backups", "--database=1", "--from-region=apac", "--allow-inexact")
     assert west.lrange("jobs", 0, -1) == [b"also"]
 
     # A region that is gone for good gives its number free.
