@@ -711,9 +711,8 @@ def _internal(store: Store | Operations) -> Store:
 def sync(a: Operations, b: Operations) -> Reconciled:
     """Bring two open stores to hold the same: by changes where the logs reach, the rest by reconciliation.
 
-    What others write meanwhile may be in or not. When a log was cut past what the other store holds,
-    states are joined, and `applied` of the two may differ although they show the same: `digest` tells. A store that
-    lacks what the other may have collected gets a resync of all of it. At the end both report, for `Database.collect`.
+    What others write meanwhile may be in or not. A store that is behind the other's log, or lacks what the other
+    may have collected, gets a resync. At the end both report, for `Database.collect`.
     Raises ClockDriftError when the clocks are too far apart, ProtocolError when the stores share an origin, TypeError
     for anything but open stores: snapshots are read-only.
     """
@@ -732,8 +731,8 @@ def sync(a: Operations, b: Operations) -> Reconciled:
         message = asking.receive(answering.receive(message))
     _repair_expiry(a, b)
     for sender, receiver in pairs:
-        if sender.report():
-            _stream(sender, receiver)
+        sender.report()
+        _catch_up(sender, receiver)
     return asking.result
 
 
@@ -742,6 +741,12 @@ def _repair_expiry(a: Database, b: Database) -> None:
     while repaired := [pair for pair in ((a, b), (b, a)) if repair_all(pair[0])]:
         for sender, receiver in repaired:
             _stream(sender, receiver)
+
+
+def _catch_up(sender: Database, receiver: Database) -> None:
+    """Resync if the log was cut: reconciliation leaves `applied` behind, which would block garbage collection."""
+    for batch in sender.changes(receiver.applied):
+        receiver.apply(batch)
 
 
 def _stream(sender: Database, receiver: Database) -> None:
@@ -755,9 +760,7 @@ def _stream(sender: Database, receiver: Database) -> None:
         stream = sender.open_stream(receiver.applied)
     except LogCutError:
         if all(origin >> INCARNATION_BITS != sender.store_id for origin in receiver.applied):
-            # A new peer needs every state anyway. Unlike reconciliation, a resync lets the log serve it from then on.
-            for states in sender.changes(receiver.applied):
-                receiver.apply(states)
+            _catch_up(sender, receiver)  # a new peer needs every state, so reconciliation would save nothing
         return
     try:
         while (batch := stream.next_batch(5000, STATES_BYTES)) is not None:

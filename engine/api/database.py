@@ -131,7 +131,7 @@ class Database(StoreMapping, Operations):
 
     def announce_log_reader(self) -> None:
         """As `note_log_reader`, for all replicas: a consumer of one node may continue at any other."""
-        if self.disk.log_readers.adapts and not self._has_announced:
+        if not self._has_announced:
             self.note_log_reader()
             with suppress(ReadOnlyError):  # the next call tries again
                 if self.system_get(_LOG_IS_READ) is None:

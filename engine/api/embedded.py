@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from datetime import timedelta
+from pathlib import Path
 from typing import Self
 
 from everwrite.api.database import BLOCK_CACHE_BYTES, MEMTABLE_BYTES
@@ -23,7 +24,6 @@ from everwrite.api.database import Database as InternalDatabase
 from everwrite.api.operations import Operations
 from everwrite.api.read_only import open_read_only
 from everwrite.bindings.handles import WriteHandle
-from everwrite.crdt.stability import INCARNATION_BITS
 from everwrite.errors import LockedError
 
 __all__ = ["Database", "open"]
@@ -160,7 +160,7 @@ def open(
         except LockedError as error:
             hint = "To read beside the writer, pass read_only=True; to write from many processes, run `everwrite serve`"
             raise LockedError(f"{error}. {hint}") from None
-        if any(origin >> INCARNATION_BITS != store.store_id for origin in store.applied):
+        if Path(store.path, "ring").exists():  # a stopped node, whose peers read its log
             store.note_log_reader()
     if policies is not None:
         store.set_policies(policies)

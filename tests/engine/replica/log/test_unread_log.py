@@ -1,5 +1,6 @@
 """By default, a log that no peer, watcher or backup reads stays short."""
 
+import shutil
 from functools import partial
 from pathlib import Path
 
@@ -51,6 +52,26 @@ def test_a_new_peer_gets_states_and_then_the_log(reopen, meet):
             assert log_after_overwrites(again) > 1_000_000
             send_changes(again, peer)
         assert peer.stats()["applied_changes"] == applied + 1000
+
+
+@pytest.mark.parametrize("seed", ["restore", "copy"])
+def test_a_copy_keeps_a_short_log_until_it_syncs_and_then_catches_up(tmp_path, seed):
+    options = {"background": False, "log_keep_bytes": "auto"}
+    with open_database(tmp_path / "first", "os", **options) as first:
+        first[b"key"] = b"value"
+        first.backup(tmp_path / "backup")
+    if seed == "restore":
+        everwrite.restore(tmp_path / "backup", tmp_path / "second")
+    else:
+        shutil.copytree(tmp_path / "first", tmp_path / "second")
+    everwrite.open(tmp_path / "second").close()
+    with (
+        open_database(tmp_path / "first", "os", **options) as first,
+        open_database(tmp_path / "second", "os", **options) as second,
+    ):
+        assert max(map(log_after_overwrites, (first, second))) < 300_000
+        everwrite.sync(first, second)
+        assert (first.digest(), first.applied) == (second.digest(), second.applied)
 
 
 def test_a_watcher_finds_its_log_after_a_restart(tmp_path):

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 import everwrite
-from everwrite import Database
+from everwrite.api.database import Database
 from everwrite.bindings.discarded import LOST, ROLLBACK, Discarded
 from everwrite.errors import ServerError, SiblingsError
 from everwrite.replica.store import clock_of
