@@ -39,6 +39,8 @@ REBUILD_BACKOFF: Final = Backoff(15.0, 600.0)
 STEPS_PER_MEASUREMENT: Final = 64
 CHANGES_PER_STEP: Final = 512
 FOLLOW_SECONDS: Final = 0.002
+# Each slice visits all indexes that have work, so beyond this many it adds only one.
+BUSY_ENTRIES: Final = 64
 # A dropped index of this many documents is kept up to date for so long, in case it is created again.
 REUSED_DOCUMENTS_MIN: Final = 1000
 PLANS_SECONDS: Final = 10.0
@@ -378,9 +380,11 @@ class Indexes:
 
     def update(self, until: float, *, optimize: bool = False) -> bool:
         """Index changes, or `optimize`, until a time of the clock. Returns whether work may be left."""
-        while self.read_changes() or self._free_some() or (self.outdated and self._define_next()):
+        while self.read_changes() or self._free_some():
             if self.clock() >= until:
                 return True
+        while self.outdated and self._define_next() and len(self._busy) < BUSY_ENTRIES and self.clock() < until:
+            pass
         now_ms, pending = self.store.wall_ms(), self._unoptimized if optimize else self._busy
         if not optimize and self.clock() >= self._sweep_at:
             self._sweep(now_ms)
@@ -406,7 +410,7 @@ class Indexes:
                     self.measure(entry)
             if pending and self.clock() >= until:
                 return True
-        return False
+        return bool(self.outdated)
 
     def _sweep(self, now_ms: int) -> None:
         """Find the work that no change announces: expiry, retries, and what had to wait for a snapshot."""
