@@ -17,7 +17,7 @@ from everwrite.server.common.planning.effects import Kind, PlannedEffect, is_del
 from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.planning.sizes import Size, Sizes, bytes_text, total
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules, Range
-from everwrite.server.common.settings.global_settings import Value, differences, regional_in, regional_prefixes
+from everwrite.server.common.settings.global_settings import Value, differences, regional_in
 from everwrite.server.common.settings.memory_settings import MemoryLimit, limit_path, limits_in
 from everwrite.server.common.settings.residency_settings import is_residency, rules_in
 from everwrite.server.common.util.refusal_texts import RefusalText
@@ -240,7 +240,7 @@ class Draft:
         if (number in regional_in(before)) != (number in regional_in(after)):
             where = " in every region" if old.is_regional else ""
             return f"database {number} is not empty, so its scope cannot change: stop its clients, run FLUSHDB{where}"
-        keepers = regional_prefixes(before if old.is_regional else after)
+        keepers = (self._before if old.is_regional else self._after).keepers
         prefix = next(filter(old.prefix.startswith, keepers))
         if old.is_regional:
             return f"{cause}: delete them in every region{keepers[prefix] and f' but {keepers[prefix]}'}"

@@ -144,6 +144,7 @@ class EffectiveRules:
         regions: The members, sorted.
         residency: The residency rules.
         homes: The homes by stored prefix.
+        keepers: The regional prefixes, each with its keeper or an empty string.
         prefixes: The client prefixes at which a rule changes, sorted, from the empty one.
     """
 
@@ -152,8 +153,8 @@ class EffectiveRules:
         self.regions = tuple(sorted(state.regions))
         self.residency = rules_in(settings) if state.residency is None else state.residency
         self.homes = _homes_in(settings) if state.homes is None else state.homes
-        self._regional, self._keepers = regional_in(settings), regional_prefixes(settings)
-        self._owners = sorted({*self.regions, *state.expelled, *self._keepers.values()} - {""})
+        self._regional, self.keepers = regional_in(settings), regional_prefixes(settings)
+        self._owners = sorted({*self.regions, *state.expelled, *self.keepers.values()} - {""})
         self._instances = {
             (number, owner): instance_in(settings, number, owner)
             for number in range(DATABASES)
@@ -169,7 +170,7 @@ class EffectiveRules:
             policies = {prefix: "siblings" if name == "custom" else name for prefix, name in policies.items()}
         self._policies = _ByPrefix({prefix: name for prefix, name in policies.items() if name}, DEFAULT_POLICY)
         self._homes = _ByPrefix(self.homes, Home(""))
-        listed = (*policies, *self.homes, *self._keepers, *(rule.prefix for rule in self.residency))
+        listed = (*policies, *self.homes, *self.keepers, *(rule.prefix for rule in self.residency))
         self.prefixes = tuple(sorted({b"", *map(client_key, listed)}))
 
     def ranges(self, split_at: Iterable[bytes] = ()) -> Iterator[Range]:
@@ -180,7 +181,7 @@ class EffectiveRules:
 
     def instances(self, number: int, prefix: bytes) -> list[Range]:
         """The ranges that begin at a prefix or key of a database: the global one, or one for each region."""
-        is_regional = number in self._regional or prefix.startswith(tuple(self._keepers))
+        is_regional = number in self._regional or prefix.startswith(tuple(self.keepers))
         return [self._range(number, prefix, owner) for owner in (self._owners if is_regional else [ALL_REGIONS])]
 
     def of_key(self, number: int, key: bytes, region: str) -> Range:

@@ -214,9 +214,10 @@ class RegionalDatabases:
         self._instances = rows
         # The fence of the former keys stays for its time, so that writes that are waiting at it fail.
         undone = _survey_of(settings, before)
-        for prefix in (*self._abandoned_prefixes(undone), *self._kept_elsewhere(undone)):
-            for fence in [each for each in self._fences if each.startswith(prefix) or prefix.startswith(each)]:
-                del self._fences[fence]
+        prefixes = (*self._abandoned_prefixes(undone), *self._kept_elsewhere(undone))
+        enclosing = {prefix[:length] for length in {*map(len, self._fences)} for prefix in prefixes}
+        for fence in [each for each in self._fences if each in enclosing or each.startswith(prefixes)]:
+            del self._fences[fence]
         # A keeper's keys are not abandoned: this region may come to write them.
         for prefix in self._fences.keys() & self._kept_elsewhere(_survey_of(before, settings)):
             self._fences[prefix] = trio.current_time() + KEPT_FENCE_SECONDS
