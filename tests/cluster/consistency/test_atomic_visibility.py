@@ -125,7 +125,8 @@ def test_a_pulled_string_is_shown_with_the_later_transactions_that_it_includes(c
             cluster.links.cut(near.name, far.name)
         run(c, ("SET", "journal", ""))
         for _ in range(300):
-            run(a, ("MULTI",), ("APPEND", "journal", "+"), ("INCR", "entries"), ("EXEC",))
+            # An ordered APPEND would lose to the SET.
+            run(a, ("EW.CONSISTENCY", "ONE"), ("MULTI",), ("APPEND", "journal", "+"), ("INCR", "entries"), ("EXEC",))
     finally:
         cluster.links.heal()
 
