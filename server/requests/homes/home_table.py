@@ -511,6 +511,9 @@ class HomeTable:
         region = self.writer_of(move) or stand_in * (not is_order(move.prefix))
         if region and region != self.region:
             return self.names.index(region, ARRIVING + 1)
+        if not self.needs_leases:
+            # A node without data may never get a lost region's log. The node that runs the command waits instead.
+            return ARRIVING if move.cut is None else HERE
         waits = (
             self.has_late_writes(move) or self.lacks_adoption(move) or self._own_fences(move, self.open_fences(move))
         )

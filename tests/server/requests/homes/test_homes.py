@@ -184,3 +184,14 @@ def test_the_command_shows_the_homes(
         cli.main()
     assert caught.value.code == 0
     assert shown in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("has_data", "cut", "serves"), [(True, {7: 1}, False), (False, {7: 1}, True), (False, None, False)]
+)
+def test_a_node_without_data_leaves_the_wait_for_a_cut_to_the_leader(has_data, cut, serves):
+    table, move = HomeTable(open_store(1), "us", CONFIGURED), Move(b"orders:", 5, 2, "us", cut)
+    table.needs_leases = has_data
+    table.learn([move])
+    table.refresh()
+    assert table.serves(move) == serves
