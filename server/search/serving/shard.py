@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, User
-from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in
+from everwrite.server.commands.handlers.index_catalog import aliases_of, arguments_in
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.indexing.documents import BACKLOG
 from everwrite.server.search.indexing.index import Index, Subset
@@ -21,13 +21,13 @@ from everwrite.server.search.querying.query import fields_in
 from everwrite.server.search.schema.definitions import Definition, parse_definition
 from everwrite.server.search.serving.info import info_reply, statistics_of
 from everwrite.server.search.serving.permissions import check_keys
-from everwrite.server.search.serving.replies import PARTLY_ELSEWHERE, Results, encoded, results_of
+from everwrite.server.search.serving.replies import PARTLY_ELSEWHERE, encoded, results_of
 from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
     from everwrite.crdt.key_filter import KeyFilter
 
-__all__ = ["Gate", "Shard", "ShardsDisagree", "common_definition", "merged_reply", "merged_results"]
+__all__ = ["Gate", "Shard", "ShardsDisagree", "common_definition", "merged_reply"]
 
 # Of a query's time, the part that it waits for its index. FT.INFO reports the progress instead.
 CATCH_UP_PART: Final = 0.8
@@ -124,8 +124,8 @@ class Shard:
         if (indexer := entry.indexer) is not None and (indexer.is_scanning or indexer.queues[BACKLOG].order):
             is_current = False
         found = yield from statistics_of(entry, subset, is_current=is_current)
-        aliases = aliases_in(indexes.store, database_number(entry.database))
-        found.statistics |= {"name": entry.name, "aliases": [each for each in aliases if aliases[each] == entry.name]}
+        aliases = aliases_of(indexes.store, database_number(entry.database), entry.name)
+        found.statistics |= {"name": entry.name, "aliases": aliases}
         return found if context.partitions else info_reply(entry.name, entry.definition, [found], context.protocol)
 
     def _search(
@@ -215,13 +215,9 @@ def merged_reply(
     """The reply from the parts of all shards. Raises `CommandError`."""
     if options is None:
         return info_reply(command[1], common_definition(partials), partials, protocol)
-    return (yield from encoded((yield from merged_results(options, partials, memory)), options, protocol))
-
-
-def merged_results(options: Options, partials: Sequence[Partial], memory: Allowance) -> Steps[Results]:
-    """As `merged_reply` for a query, but not encoded."""
     plan = plan_of(options, common_definition(partials), {})
-    return (yield from results_of(options, plan, partials, memory, whole=False))
+    results = yield from results_of(options, plan, partials, memory, whole=False)
+    return (yield from encoded(results, options, protocol))
 
 
 def common_definition(partials: Sequence[Partial]) -> Definition:
