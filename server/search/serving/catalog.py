@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import database_number
+from everwrite.errors import EverwriteError
 from everwrite.server.commands.auth.rules import READ, WRITE
 from everwrite.server.commands.handlers.index_catalog import (
     alias_record,
@@ -34,6 +36,7 @@ __all__ = ["CatalogCommand"]
 
 NAME_BYTES_MAX: Final = 512
 DELETED_PER_PAGE: Final = 2000
+START_SECONDS: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,10 @@ class CatalogCommand:
         if parse_definition(self.command[2:]).language == CHINESE:
             dictionary_version()  # raises without the library
         if (present := await self._put(name, b"", record)) is None:
+            # A query starts the index at the leaders now. A bulk load would outrun their poll, and its backpressure.
+            search, context = [b"FT.SEARCH", name, b"*", b"LIMIT", b"0", b"0"], Context(None, 3, START_SECONDS)
+            with suppress(EverwriteError):
+                await self.router.gather(self.client, self.database, search, context, at_leaders=True)
             return encode(OK)
         if alias_target(present) is not None:
             raise CommandError(f"ERR '{shown(name)}' is an alias: choose another name, or run FT.ALIASDEL")

@@ -131,6 +131,7 @@ def test_failovers_and_a_restart(tmp_path):
         others = [node for node in region.nodes if node is not old]
         isolated, *followers = clients = [stack.enter_context(node.client()) for node in (old, *others)]
         send(followers[0], CREATE)
+        assert "faiss" in str(old.process.memory_maps()), "the leader indexes the very next write"
         for number, each in enumerate(clients * 3):
             pipeline = each.pipeline(transaction=False).hset("d:0", "n", number)
             assert send(pipeline, f"FT.SEARCH i @n=={number}").execute()[1][b"total_results"] == 1
