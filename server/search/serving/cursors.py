@@ -1,7 +1,7 @@
 """The cursors of FT.AGGREGATE, and FT.CURSOR. A cursor stays at the node that ran its query; other nodes forward to it.
 
 Invariant: a cursor gives a page only if the node of its client has received the previous one. So a client that repeats
-a failed read gets the same rows or an error, and never skips any.
+a read after an error reply skips no rows. A reply that is lost between that node and the client goes unnoticed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from everwrite.server.search.querying.options import TIMEOUT_MS_MAX, Options
 from everwrite.server.search.schema.words import Words, unsupported
 from everwrite.server.search.serving.paging import Pages
 from everwrite.server.search.serving.permissions import check_keys
-from everwrite.server.search.serving.scheduler import Scheduler
+from everwrite.server.search.serving.scheduler import TIMED_OUT, Scheduler
 from everwrite.server.search.steps import Allowance
 from everwrite.server.search.values import size_of
 
@@ -43,6 +43,7 @@ FORWARD_SECONDS: Final = 2 * TIMEOUT_MS_MAX / 1000
 # A cursor's number is a hash of its node's name, and random bits. It fits a double, which some clients use.
 _NODE_BITS: Final = 12
 _RANDOM_BITS: Final = 40
+_TRANSIENT: Final = b"-LOADING", b"-UNAVAILABLE", b"-OVERLOADED", TIMED_OUT
 _ADVICE: Final = "read the others to their end, or run FT.CURSOR DEL"
 _UNKNOWN: Final = {"READ": b"-Cursor not found\r\n", "DEL": b"-Cursor does not exist\r\n", "ACK": b"-No cursor\r\n"}
 
@@ -134,13 +135,14 @@ class Cursors:
             cursor.memory.add(-cursor.memory.used)
 
     async def _page(self, number: int, protocol: int, client: Client | None) -> bytes:
-        """The next page, for a `client` here or for another node. A failure that loses rows closes the cursor."""
+        """The next page, for a `client` here or for another node. Only a transient failure leaves the cursor open."""
         cursor, pages = self._open[number], self._open[number].pages
         cursor.is_busy, cursor.expires_at = True, math.inf
         until, is_sent = trio.current_time() + cursor.page_seconds / 2, False
         try:
             while pages.needs_chunk:
                 if (reply := await cursor.fetch(pages)).startswith(b"-"):
+                    pages.is_intact &= reply.startswith(_TRANSIENT)
                     return reply
                 if trio.current_time() >= until:
                     break  # a FILTER or an offset may leave a page short
@@ -169,7 +171,7 @@ class Cursors:
         for node in host.coordination.members.names[1:]:
             if _hash_of(node) != number >> _RANDOM_BITS:
                 continue
-            if not (answer := await ask(node, command, FORWARD_SECONDS)):
+            if not (answer := await ask(node, command, FORWARD_SECONDS if verb == "READ" else host.timeout_seconds)):
                 reply = b"-UNAVAILABLE the node that has the cursor does not answer (required 1, alive 0)\r\n"
             elif answer != _UNKNOWN[verb]:
                 if answer.startswith(b"*") and not client.closed:

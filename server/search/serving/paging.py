@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from everwrite.server.commands.handlers.index_catalog import arguments_in
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.aggregation.pipeline import Stage, evaluated
 from everwrite.server.search.messages import Partial
@@ -48,7 +47,7 @@ class Pages:
         self.is_complete, self.is_intact = False, True
         self._rows: deque[Row] = deque()
         self._total, self._warnings = 0, list[str]()
-        self._arguments: list[bytes] = []  # of the definition
+        self._record = b""  # of the definition
         self._stages: list[Stage] = []  # with what is left of their offsets and counts
 
     @property
@@ -63,14 +62,15 @@ class Pages:
 
     def add_chunk(self, partials: Sequence[Partial], memory: Allowance) -> Steps[None]:
         """Add what the shards have answered for `after`. Raises `ShardsDisagree` without a change."""
-        definition, arguments = common_definition(partials), arguments_in(partials[0].record)
+        definition, record = common_definition(partials), partials[0].record
         self.is_intact = False
-        if arguments[: len(self._arguments)] != self._arguments:
-            raise CommandError("ERR the index of the cursor has been replaced: run the query again")
+        # Even an added field can change the order of rows.
+        if self._record not in (b"", record):
+            raise CommandError("ERR the index of the cursor has changed: run the query again")
         self._warnings = [*{*self._warnings, *(text for each in partials for text in each.warnings)}]
-        if not self._arguments:
-            self._arguments, self.definition = arguments, Definition(prefixes=definition.prefixes)
-            self._memory.add(size_of(arguments))
+        if not self._record:
+            self._record, self.definition = record, Definition(prefixes=definition.prefixes)
+            self._memory.add(len(record))
             plan = plan_of(self._options, definition, {})
             if self.after is not None and plan.is_streamed:
                 self._total = sum(each.total for each in partials)

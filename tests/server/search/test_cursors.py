@@ -59,7 +59,10 @@ class Region:
         shard, partials = self.searcher.shard, []
         options = msgspec.structs.replace(shard.options_of(command), after=pages.after, chunk_bytes=self.chunk_bytes)
         for share in self.shares:
-            found, _ = finish(shard.answer(0, command, options, Context(b"", 2, 1.0, share), Allowance()))
+            try:
+                found, _ = finish(shard.answer(0, command, options, Context(b"", 2, 1.0, share), Allowance()))
+            except CommandError as refusal:
+                return encode(refusal.reply)
             partials.append(msgspec.msgpack.decode(msgspec.msgpack.encode(found), type=Partial))
         finish(pages.add_chunk(partials, Allowance()))
         return b"+OK\r\n"
@@ -146,11 +149,14 @@ def test_a_stream_holds_one_chunk_and_follows_writes(searcher, steps):
     access.delete(searcher.store, b"k001")
     access.delete(searcher.store, b"k250")
     searcher.hset("k260", n=99)
-    searcher.create("SCHEMA n NUMERIC g TAG added TAG")
     assert keys_of(region.rest(first)) == [*range(250), *range(251, 300)]
 
 
-def test_a_failed_chunk_can_be_read_again_but_not_from_another_index(searcher):
+@pytest.mark.parametrize(
+    ("schema", "error"),
+    [("SCHEMA g TAG", "has changed"), ("SCHEMA n NUMERIC g TAG added TAG", "has changed"), ("", "No such index")],
+)
+def test_a_failed_chunk_can_be_read_again_but_not_from_another_index(searcher, schema, error):
     fill(searcher, 300)
     region = Region(searcher)
     _, number = region.open(cursor="COUNT 100")
@@ -158,8 +164,8 @@ def test_a_failed_chunk_can_be_read_again_but_not_from_another_index(searcher):
     assert region.use(f"READ i {number}", "b") == region.open() == "LOADING"
     region.before_fetch = lambda: None
     assert keys_of(region.use(f"READ i {number}")[0][1:]) == [*range(100, 200)]
-    searcher.create("SCHEMA g TAG")
-    assert "has been replaced" in region.use(f"READ i {number}")
+    searcher.create(schema)
+    assert error in region.use(f"READ i {number}")
     assert region.use(f"READ i {number}") == "Cursor not found"
     assert region.scheduler.memory.used == 0
 
