@@ -18,15 +18,15 @@ def tend(store: Store) -> bool:
     """Do one portion of the background work on expired keys. Returns whether there is more."""
     if store.simulates_time or not (store.reap_due or store.expiry_conflicts) or _is_node(store):
         return False
-    if store.repair_expiry(_PORTION) >= _PORTION or store.expiry_conflicts.has_more:
+    if store.repair_expiry(_PORTION) >= _PORTION:
         return True
     return _is_alone(store) and store.reap_expired(_PORTION) >= _PORTION
 
 
 def repair_all(store: Store) -> bool:
-    """Make all queued repairs of expiry conflicts. Returns whether that wrote anything."""
+    """Make all queued repairs. Returns whether there were any."""
     repaired = False
-    while store.repair_expiry(_PORTION, wait=False):
+    while store.repair_expiry(_PORTION):
         repaired = True
     return repaired
 

@@ -18,6 +18,7 @@ from everwrite.crdt.state cimport (
     element_decode, element_encode, element_free, element_init, element_key, head_decode, head_encode, head_free,
     head_hides_writes, head_init, put_entry_key, register_deadline, row_live,
 )
+from everwrite.crdt.ttl.field_ends cimport FIELD_CUT_ORIGIN, field_run_origin
 from everwrite.crdt.ttl.lifetimes cimport collect_lifetime, find_ttl_entry
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport Collected, CompactionFilter
@@ -190,16 +191,26 @@ cdef class Collector(CompactionFilter):
 
     cdef size_t _drop_totals(self, Row* rows, size_t size) noexcept nogil:
         """Make nothing of the rows of a settled key whose totals no longer count: how many it were."""
-        cdef size_t dropped = 0
-        cdef size_t i
-        for i in range(size):
-            if (rows[i].counter or rows[i].floor) and not row_live(&rows[i]) and vector_covers(
-                self.holders, rows[i].origin >> INCARNATION_BITS, rows[i].origin
-            ):
-                rows[i].counter = rows[i].floor = 0
-                rows[i].total = rows[i].floor_total = 0
-                rows[i].fraction = rows[i].floor_fraction = 0
+        cdef size_t i, dropped = 0
+        cdef uint64_t needed_run = 0
+        cdef bint is_spent, needs_cut = False
+        cdef Row* row
+        # Backwards, because the marks of a field precede the totals that need them.
+        for i in range(size, 0, -1):
+            row = &rows[i - 1]
+            if row.origin == FIELD_CUT_ORIGIN:
+                is_spent = not needs_cut
+            else:
+                is_spent = (row.counter or row.floor) and not row_live(row) and row.origin != needed_run and (
+                    vector_covers(self.holders, row.origin >> INCARNATION_BITS, row.origin)
+                )
+            if is_spent:
+                row.counter = row.floor = 0
+                row.total = row.floor_total = 0
+                row.fraction = row.floor_fraction = 0
                 dropped += 1
+            elif row.counter > row.floor:
+                needed_run, needs_cut = field_run_origin(row.origin), needs_cut or row.is_hidden
         return dropped
 
     cdef bint _is_spared(self, Slice key) noexcept nogil:

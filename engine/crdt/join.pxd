@@ -29,10 +29,10 @@ cdef enum Outcome:
 
 
 cdef bint seen_covers(const Seen* seen, Dot dot) noexcept nogil
-# `here`, `there`: how far the contexts of the two sides have seen the row's origin; 0: not to be asked.
-cdef int join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t there) noexcept nogil
 # Rows of a head, which carry its context, or those that a delta brings, which carry none.
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil
+# Keep the total of `row`, one of `rows`, as its origin's earlier one. The result is the copy; NULL when out of memory.
+cdef Row* keep_total(Row** rows, size_t* size, size_t* capacity, const Row* row) noexcept nogil
 cdef int join_register(
     Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank, bint yields
 ) noexcept nogil

@@ -1,13 +1,14 @@
 """The one join of states; see join.pxd for its laws."""
 
 from libc.stdint cimport uint64_t
+from libc.string cimport memmove, memset
 
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.release_0_6.ttl_writes cimport join_ttl_write, join_ttl_writes
 from everwrite.crdt.state cimport (
-    Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, head_is_fold, rows_find,
-    rows_insert,
+    Collection, Element, Head, Replacement, Row, TtlWrite, earlier_total, element_add_dot, head_collection,
+    head_is_fold, rows_find, rows_insert, rows_insert_at,
 )
 from everwrite.crdt.ttl.lifetimes cimport join_lifetime
 from everwrite.util.coding cimport Slice
@@ -31,10 +32,11 @@ cdef bint seen_covers(const Seen* seen, Dot dot) noexcept nogil:
     return False
 
 
-cdef int join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t there) noexcept nogil:
+cdef inline int _join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t there) noexcept nogil:
     """One origin's row: each part by its newer timestamp.
 
-    A total that one side has seen and no longer has was reset, and collected there.
+    `here` and `there` are the origin's contexts on the two sides, or 0. A total that one side has seen and no longer
+    has was reset, and collected there.
     """
     # No branches: which side of a row is newer can't be predicted.
     cdef bint context = theirs.context > mine.context
@@ -55,18 +57,64 @@ cdef int join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t there) n
     return Outcome.CHANGED if context | counter | floor | seen else Outcome.UNCHANGED
 
 
+cdef Row* keep_total(Row** rows, size_t* size, size_t* capacity, const Row* row) noexcept nogil:
+    cdef size_t at = row - rows[0]
+    if earlier_total(rows[0], size[0], row) == NULL:
+        if rows_insert_at(rows, size, capacity, at + 1, row.origin) == NULL:
+            return NULL
+    cdef Row* earlier = &rows[0][at + 1]
+    earlier[0] = rows[0][at]
+    earlier.context = earlier.seen = earlier.basis = 0
+    return earlier
+
+
+cdef int _join_totals(
+    Row** rows, size_t* size, size_t* capacity, Row* mine, const Row* theirs, const Row* their_earlier, uint64_t here,
+    uint64_t there,
+) noexcept nogil:
+    """`_join_row` for an origin that may have an earlier total. That goes with the greater floor."""
+    cdef Row* earlier = earlier_total(rows[0], size[0], mine)
+    if earlier == NULL and their_earlier == NULL:
+        return _join_row(mine, theirs, here, there)
+    cdef bint is_displaced = theirs.floor > mine.floor and their_earlier == NULL
+    cdef Row other
+    memset(&other, 0, sizeof(Row))
+    if their_earlier != NULL and theirs.floor >= mine.floor:
+        other = their_earlier[0]
+    elif max(theirs.counter, theirs.floor) < mine.floor:
+        other = theirs[0]
+    other.context = other.seen = 0
+    if theirs.floor > mine.floor:
+        if (earlier := keep_total(rows, size, capacity, mine)) == NULL:
+            return Status.ERR_MEMORY
+        mine = earlier - 1
+    cdef int outcome = _join_row(mine, theirs, here, there)
+    if earlier == NULL:
+        return outcome
+    outcome |= _join_row(earlier, &other, here, there)
+    # A floor alone stands for a total that lies in the element's hidden part.
+    cdef bint is_spent = earlier.counter <= earlier.floor if earlier.counter else earlier.floor == 0
+    if is_spent or is_displaced or mine.counter <= mine.floor:
+        size[0] -= 1
+        memmove(earlier, earlier + 1, (rows[0] + size[0] - earlier) * sizeof(Row))
+    return outcome
+
+
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil:
     cdef int outcome = Outcome.UNCHANGED
-    cdef size_t at = 0
-    cdef size_t i
-    for i in range(count):
+    cdef size_t at = 0, i = 0
+    cdef const Row* earlier
+    cdef Row* row
+    while i < count:
         # Both are sorted: one walk.
         while at < size[0] and mine[0][at].origin < theirs[i].origin:
             at += 1
         if at == size[0] or mine[0][at].origin != theirs[i].origin:
-            if rows_insert(mine, size, capacity, theirs[i].origin) == NULL:
+            if rows_insert_at(mine, size, capacity, at, theirs[i].origin) == NULL:
                 return Status.ERR_MEMORY
-        outcome |= join_row(&mine[0][at], &theirs[i], mine[0][at].context, theirs[i].context)
+        row, earlier = &mine[0][at], earlier_total(theirs, count, &theirs[i])
+        outcome |= _join_totals(mine, size, capacity, row, &theirs[i], earlier, row.context, theirs[i].context)
+        i += 1 + (earlier != NULL)
     return outcome
 
 
@@ -97,11 +145,14 @@ cdef int _join_element_rows(
             outcome = Outcome.CHANGED
     for i in range(theirs.row_count):
         origin = theirs.rows[i].origin
+        if i and theirs.rows[i - 1].origin == origin:
+            continue
         row = rows_insert(&mine.rows, &mine.row_count, &mine.row_capacity, origin)
         if row == NULL:
             return Status.ERR_MEMORY
-        outcome |= join_row(
-            row, &theirs.rows[i], _context_of(context, context_size, origin),
+        outcome |= _join_totals(
+            &mine.rows, &mine.row_count, &mine.row_capacity, row, &theirs.rows[i],
+            earlier_total(theirs.rows, theirs.row_count, &theirs.rows[i]), _context_of(context, context_size, origin),
             _context_of(seen.rows, seen.row_count, origin),
         )
     for i in range(mine.row_count):

@@ -93,6 +93,8 @@ cdef struct Row:
     # What one origin has done to a key. `context` is its entry of the key's causal context, 0 when there is none;
     # the counter pair is its running total as of `counter`; the floor is what resets have observed.
     # `seen`: up to which of the origin's updates, of whatever keys, the key's writers had seen; no part of the context.
+    # A second row of the origin may follow: its *earlier total*, from before an expiry that a renewal may undo. That
+    # has no context, and lasts only while both totals count and the first row keeps the floor at which it began.
     uint64_t origin
     uint64_t context
     uint64_t seen
@@ -104,7 +106,7 @@ cdef struct Row:
     uint64_t fraction
     uint64_t floor_fraction
     uint64_t basis          # of the origin's newest update; 0: that was not stamped. See keys/delete_wins.pxd.
-    bint is_hidden          # in a head: its increments lie before the cut (derived)
+    bint is_hidden          # its increments lie before the cut of the key, or of the field (derived)
 
 
 cdef inline void reset_row(Row* row) noexcept nogil:
@@ -162,19 +164,22 @@ cdef struct TtlWrite:
 cdef struct TtlEntry:
     # One write of a key's TTL; see ttl/lifetimes.pxd. Times are Unix ms, and the unsigned fields are timestamps.
     Dot dot
-    int64_t until           # INT64_MAX: PERSIST. 0: it only starts a lifetime.
+    int64_t until           # INT64_MAX: PERSIST. 0: it sets no TTL.
     uint64_t since          # from when on its writer knew the key to be alive
     uint64_t cut            # the writes before this had expired there
     uint64_t basis          # its writer had seen the births of values up to this; after a later one it is stale
-    int64_t spare           # the longer deadline that it has replaced, or 0
-    bint ends_late_writes   # regions share a count, which must not outlive the TTL
+    int64_t spare           # the longer deadline that it has replaced, or 0; of a run: the deadline that it saw
+    bint is_run             # of a write to a key whose creation or TTL other replicas may lack; `since` dates that
+    bint counts             # of a run: the write is an increment
+    bint is_creation        # of the key, which has no TTL unless another entry replaces this one
+    bint is_window          # a TTL that came right after the creation
     bint is_evicted
     bint is_removal         # of the expired key
     bint follows_writes     # its writer had unstable writes of the key, which may survive a concurrent delete
 
 
 cdef struct LifetimeRecord:
-    # Invariant: an origin has at most one entry. They are sorted by `since`, then by dot.
+    # Invariant: an origin has at most one run and one other entry. They are sorted by `since`, then by dot.
     TtlEntry* entries
     size_t count
     size_t capacity
@@ -191,7 +196,7 @@ cdef struct Lifetime:
     uint64_t cut            # writes before it are hidden
     uint64_t basis
     int64_t spare
-    bint ends_late_writes
+    int64_t outlasted       # the deadline of a concurrent creation, which one without a TTL outlasts; or 0
     bint is_evicted
     bint is_late            # late writes have started it
 
@@ -268,6 +273,7 @@ cdef Row* head_row(Head* head, uint64_t origin) noexcept nogil   # found or inse
 cdef ContextWalk context_walk(const Head* head, const Vector* background) noexcept nogil
 cdef bint context_next(ContextWalk* walk, Dot* dot) noexcept nogil   # by ascending origin; False: no more
 cdef Row* rows_insert(Row** rows, size_t* size, size_t* capacity, uint64_t origin) noexcept nogil
+cdef Row* rows_insert_at(Row** rows, size_t* size, size_t* capacity, size_t at, uint64_t origin) noexcept nogil
 
 cdef bint rows_sum(const Row* rows, size_t size, wide_t* sum, Dot* newest) noexcept nogil   # any live row?
 cdef int64_t saturate(wide_t value) noexcept nogil
@@ -323,6 +329,11 @@ cdef inline const Row* rows_find(const Row* rows, size_t size, uint64_t origin) 
         if rows[i].origin >= origin:
             return &rows[i] if rows[i].origin == origin else NULL
     return NULL
+
+
+cdef inline Row* earlier_total(const Row* rows, size_t size, const Row* row) noexcept nogil:
+    """The second row of the origin of `row`, which is one of `rows`; NULL if there is none."""
+    return <Row*>row + 1 if row + 1 < rows + size and row[1].origin == row.origin else NULL
 
 
 cdef inline uint64_t head_context(const Head* head, uint64_t origin) noexcept nogil:
@@ -397,8 +408,8 @@ cdef inline Dot head_ttl_dot(const Head* head) noexcept nogil:
 
 
 cdef inline int64_t head_hidden_deadline(const Head* head) noexcept nogil:
-    """When the hidden writes have expired; 0 if there are none."""
-    return <int64_t>((head.lifetime.cut - 1) >> 16) + 1 if head_hides_writes(head) else 0
+    """When the hidden writes have expired, or else those of an outlasted creation; 0 if there are none."""
+    return <int64_t>((head.lifetime.cut - 1) >> 16) + 1 if head_hides_writes(head) else head.lifetime.outlasted
 
 
 cdef inline int64_t head_partial_deadline(const Head* head) noexcept nogil:

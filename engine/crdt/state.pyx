@@ -10,6 +10,7 @@ from libc.string cimport memmove, memset
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.release_0_6.missed_ttls cimport read_missed_ttl
+from everwrite.crdt.ttl.field_ends cimport hide_ended_increments
 from everwrite.crdt.ttl.lifetimes cimport lifetime_decode, lifetime_encode, resolve_lifetime
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice, put_u8, put_u64,
@@ -58,12 +59,16 @@ cdef enum RowFlag:
 
 cdef Row* rows_insert(Row** rows, size_t* size, size_t* capacity, uint64_t origin) noexcept nogil:
     cdef size_t at = 0
-    cdef size_t grown
-    cdef Row* moved
     while at < size[0] and rows[0][at].origin < origin:
         at += 1
     if at < size[0] and rows[0][at].origin == origin:
         return &rows[0][at]
+    return rows_insert_at(rows, size, capacity, at, origin)
+
+
+cdef Row* rows_insert_at(Row** rows, size_t* size, size_t* capacity, size_t at, uint64_t origin) noexcept nogil:
+    cdef size_t grown
+    cdef Row* moved
     if size[0] == capacity[0]:
         grown = capacity[0] * 2 if capacity[0] else 4
         moved = <Row*>realloc(rows[0], grown * sizeof(Row))
@@ -178,18 +183,18 @@ cdef int _decode_rows(
     cdef uint64_t count = get_varint(r)
     cdef uint64_t i
     cdef uint64_t origin
-    cdef uint64_t previous = 0
     cdef uint8_t flags
     cdef Row* row
     for i in range(count):
         origin = get_u64(r)
         flags = get_u8(r)
-        if r.failed or flags & ~RowFlag.KNOWN_ROW_FLAGS or (i and origin <= previous):
+        if r.failed or flags & ~RowFlag.KNOWN_ROW_FLAGS or (i and origin < rows[0][i - 1].origin):
+            return Status.ERR_DECODE
+        if i > 1 and origin == rows[0][i - 2].origin:
             return Status.ERR_DECODE
         if flags & (RowFlag.HAS_SEEN | RowFlag.HAS_BASIS) and not with_context:
             return Status.ERR_DECODE
-        previous = origin
-        row = rows_insert(rows, size, capacity, origin)
+        row = rows_insert_at(rows, size, capacity, i, origin)
         if row == NULL:
             return Status.ERR_MEMORY
         if with_context:
@@ -627,6 +632,7 @@ cdef int element_decode(Element* element, Slice stored) noexcept nogil:
     status = _decode_rows(&element.rows, &element.row_count, &element.row_capacity, False, &r)
     if status == Status.OK and reader_left(&r):
         return Status.ERR_DECODE
+    hide_ended_increments(element)
     return status
 
 

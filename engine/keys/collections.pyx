@@ -11,7 +11,7 @@ from everwrite.keys.deltas cimport (
     put_removals, sum_checked,
 )
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.hashes.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_ttl
+from everwrite.types.hashes.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_run, put_field_ttl
 from everwrite.util.coding cimport Slice, empty_slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, fault_key
@@ -162,5 +162,5 @@ cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount,
     status = delta_begin_total(keys, anew)
     status = status or put_removals(keys, Kind.KIND_MAP)
     status = status or put_element_total(keys, Kind.KIND_MAP, field, total, anew, 0, fraction)
-    status = status or delta_end(keys)
+    status = status or put_field_run(keys, field) or delta_end(keys)
     return status

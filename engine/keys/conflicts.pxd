@@ -12,7 +12,7 @@ from everwrite.util.coding cimport Slice
 cdef enum Rule:
     RULE_LWW = 1           # of two concurrent writes of a register or a JSON path the newer one
     RULE_TYPE = 2          # of kinds written concurrently the one with the newest write shows
-    RULE_EXPIRY = 3        # a deadline was reached somewhere, while others had taken it away or moved it
+    RULE_EXPIRY = 3        # a deadline was reached somewhere, while others had moved it or not heard of it
     RULE_REPLACE = 4       # of two concurrent replacements of a whole key the newer one
     RULE_DELETE = 5        # a delete has won over concurrent updates
     RULE_OVERRIDE = 6      # the override of a lost write may undo concurrent updates
@@ -52,8 +52,8 @@ cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice cont
 cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noexcept nogil
 # A write of a path of the loaded JSON document has lost. Its value is its content; empty if that is too large.
 cdef int note_path(Keyspace keys, int kind, const Written* winner, const Written* loser) noexcept nogil
-# All that the loaded key shows, before the override with this `notice` is joined.
-cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil
+# All that the loaded key holds is lost: to the override that is joined next, or to a TTL that its writers had missed.
+cdef int note_whole(Keyspace keys, int rule, Dot winner, Dot loser) noexcept nogil
 # Give the notes from offset `start` on their losers' expiry times. `held_ms` is the key's from before the change.
 cdef void note_expiry_times(Keyspace keys, size_t start, const Change* change, int64_t held_ms) noexcept nogil
 # Whether a bounded counter would show, but for increments that were made without knowing of it.

@@ -168,9 +168,9 @@ cdef int note_path(Keyspace keys, int kind, const Written* winner, const Written
     return _note(&keys.notes, buffer_slice(&keys.key), RULE_LWW, kind, keys.clock.now_ms(), winner, loser, cut)
 
 
-cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil:
+cdef int note_whole(Keyspace keys, int rule, Dot winner, Dot loser) noexcept nogil:
     cdef int status = 1, kind = head_kind(&keys.head)
-    cdef Written won = Written(notice, True, slice_of(NULL, 0))
+    cdef Written won = Written(winner, True, slice_of(NULL, 0))
     cdef Written lost = Written(loser, kind == 0, won.value)
     cdef Buffer content
     buffer_init(&content)
@@ -182,8 +182,8 @@ cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil:
         lost.value = buffer_slice(&content)
     if status >= 0:
         status = _note(
-            &keys.notes, buffer_slice(&keys.key), RULE_OVERRIDE, kind or <int>KIND_STRING, keys.clock.now_ms(), &won,
-            &lost, status == 0,
+            &keys.notes, buffer_slice(&keys.key), rule, kind or <int>KIND_STRING, keys.clock.now_ms(), &won, &lost,
+            status == 0,
         )
     buffer_free(&content)
     return status

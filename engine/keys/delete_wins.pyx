@@ -11,13 +11,14 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_BITS, SPACE_USER, YIELD_MARK, Head, Replacement, Row, head_context, head_expired, head_find,
-    head_is_fold, head_kind, head_row, reset_row, rows_find,
+    ELEMENT_KINDS, KIND_BITS, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
+    head_find, head_is_fold, head_kind, head_row, reset_row, rows_find,
 )
 from everwrite.crdt.ttl.lifetimes cimport remove_ttl_entries
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
+from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content
 from everwrite.util.coding cimport Reader, Slice, buffer_reserve, buffer_slice, reader_of, store_u64
 from everwrite.util.status cimport Status
 
@@ -157,7 +158,9 @@ cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
     cdef bint deletes_win = _has_unstable_delete(keys)
     # The removal of a sketch has to defeat concurrent adds, so it never yields.
     cdef bint sketch = has_shared_sketch(keys) and not creates, is_plain = sketch and effects & OVERWRITES
-    cdef bint continues = not (stamp or creates or effects & OVERWRITES) and own != NULL and (
+    # A row has one basis, which must still let a late delete defeat the writes that a creation only hides.
+    cdef bint ends_writes = effects & OVERWRITES or (creates and not hides_expired_content(keys))
+    cdef bint continues = not (stamp or ends_writes) and own != NULL and (
         own.basis & YIELD_MARK and not _is_row_stable(keys, own)
     )
     if effects and (restores or keys.yields_in(keys.loaded_key())) and not (deletes_win or is_plain):
@@ -168,7 +171,7 @@ cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
         # Another home's basis would shield this origin's earlier updates only where a late delete has yet to arrive.
         change.basis = min(_seen_basis(keys, STAMP_YIELDS if continues else stamp), change.dot.timestamp)
         # A concurrent fold of the old bits would beat the inherited rank.
-        if (creates and not restores and _may_meet_late_release(keys)) or (
+        if (creates and not (restores or continues) and _may_meet_late_release(keys)) or (
             effects & OVERWRITES and (head_is_fold(head) or head_find(head, KIND_BITS) != NULL)
         ):
             change.basis = change.dot.timestamp
@@ -213,10 +216,17 @@ cdef void _demote_replacement(Head* head, const Row* row) noexcept nogil:
         head.replacement = Replacement(Dot(row.origin, basis), basis)
 
 
+cdef inline void _reset_totals(Head* head, Row* row) noexcept nogil:
+    cdef Row* earlier = earlier_total(head.rows, head.size, row)
+    reset_row(row)
+    if earlier != NULL:
+        reset_row(earlier)
+
+
 cdef int _defeat_updates(Keyspace keys, Head* head, Row* row) noexcept nogil:
     """All but the register and the TTL. A TTL may have displaced another at only some replicas, so it never yields."""
     _demote_replacement(head, row)
-    reset_row(row)
+    _reset_totals(head, row)
     return Status.ERR_MEMORY if put_dot(&keys.defeated, Dot(row.origin, row.context)) else Status.OK
 
 
@@ -313,5 +323,5 @@ cdef int defeat_after(Keyspace keys, const Change* change) noexcept nogil:
         _demote_replacement(&keys.head, row)
     row.basis = change.basis | (YIELD_MARK if change.stamp & STAMP_YIELDS else 0)
     if is_defeated(&keys.head, change):
-        reset_row(row)
+        _reset_totals(&keys.head, row)
     return status

@@ -422,12 +422,12 @@ cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil:
 
 cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil:
     cdef uint64_t below = keys.clock.last - 1
-    return (
-        put_varint(&keys.delta, 1)
-        | put_u64(&keys.delta, keys.own_origin)
-        | put_u64(&keys.delta, below)
-        | put_u64(&keys.delta, <uint64_t>zero)
-    )
+    # An empty record first: the origin's total has only expired, and becomes its earlier one.
+    cdef bint keeps = keys.head.lifetime.cut != 0 or hides_expired_content(keys)
+    cdef int failed = put_varint(&keys.delta, 1 + keeps)
+    if keeps:
+        failed |= put_dot(&keys.delta, Dot(keys.own_origin, 0)) or put_u64(&keys.delta, 0)
+    return failed or put_dot(&keys.delta, Dot(keys.own_origin, below)) or put_u64(&keys.delta, <uint64_t>zero)
 
 
 cdef int put_element_total(

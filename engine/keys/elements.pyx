@@ -13,7 +13,7 @@ from everwrite.crdt.state cimport (
     element_encode, element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row,
 )
 from everwrite.crdt.ttl.expired_fields cimport FieldUpdate, after_field_update, before_field_update
-from everwrite.crdt.ttl.field_ends cimport is_field_end
+from everwrite.crdt.ttl.field_ends cimport hide_ended_increments, is_field_end
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport forget_stable_delete
@@ -250,6 +250,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
     if status < 0:
         return status
+    hide_ended_increments(&keys.element)
     if status & CONFLICT and TRAITS[kind].type_kind != Kind.KIND_STRING:
         keys.conflicts_add_remove += 1
     ended = (<DataType>data_type).has_ended(keys) if keys.element.size and not TRAITS[kind].named else 0

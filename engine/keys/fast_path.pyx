@@ -20,6 +20,7 @@ from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION, stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ttl.lifetime_writes cimport shares_lifetimes
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, load_u64, reader_left, reader_of, slice_of, store_u64,
@@ -255,7 +256,7 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     cdef Dot dot
     if keys.yields_in(key) or _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1:
         return Status.WOULD_BLOCK
-    if plain.form not in (PLAIN_COUNTER, 0):
+    if plain.form not in (PLAIN_COUNTER, 0) or (plain.form == 0 and shares_lifetimes(keys, key)):
         return Status.WOULD_BLOCK
     if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
         return Status.WOULD_BLOCK

@@ -1,6 +1,7 @@
 """Joining changes; see merge.pxd."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
@@ -19,18 +20,18 @@ from everwrite.crdt.state cimport (
     ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, SPACE_USER, TTL_EVICTED, Collection, Head, Replacement, Row, Sum,
     TtlEntry, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
     head_decode, head_encode, head_evicted, head_find, head_kind, head_partial_deadline, head_row, head_write_dot,
-    put_expiry_key, reset_row,
+    put_expiry_key, reset_row, rows_insert_at,
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
 from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, KEEPS_TTL, REPLACES_ENTRIES, add_ttl_entry, get_ttl_entry, remove_ttl_entries,
-    resolve_lifetime, reveal_string,
+    ADDS_ENTRY, BEGINS_VALUE, KEEPS_TTL, REPLACES_ENTRIES, add_ttl_entry, get_ttl_entry, lost_late_write,
+    remove_ttl_entries, resolve_lifetime, reveal_string,
 )
 from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.conflicts cimport (
-    RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_expiry_times, note_kinds, note_register,
-    note_standing, written_in,
+    RULE_EXPIRY, RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_expiry_times, note_kinds,
+    note_register, note_standing, note_whole, written_in,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport (
@@ -50,7 +51,9 @@ from everwrite.keys.swept cimport is_sweep_offered
 from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.ttl.hidden_writes cimport align_with_state, hide_writes, reveal_writes, split_named
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_varint, reader_left, reader_of, slice_of, store_u64
+from everwrite.util.coding cimport (
+    Reader, Slice, buffer_slice, get_varint, load_u64, reader_left, reader_of, slice_of, store_u64,
+)
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
@@ -191,6 +194,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
         resolve_lifetime(&keys.head)
         status = _follow_cut(keys, change, cut, hid_elements) if keys.head.collection_count else Status.OK
+        if status >= 0 and keys.notes.wanted and kind_before and not deadline_before:
+            status = _note_late_writes(keys)
     if keys.head.collection_count and TRAITS[keys.head.collections[keys.head.collection_count - 1].kind].recent:
         keys.lsm.format_version = max(keys.lsm.format_version, <int>RECENT_KINDS_MANIFEST_VERSION)
     if change.stamp & STAMP_YIELDS or keys.head.yields or (change.flags and has_yielding_rows(&keys.head)):
@@ -271,6 +276,14 @@ cdef int _follow_cut(Keyspace keys, const Change* change, uint64_t before, bint 
     return status
 
 
+cdef int _note_late_writes(Keyspace keys) noexcept nogil:
+    """After a merge into a key that showed without a TTL."""
+    cdef Dot lost = lost_late_write(&keys.head)
+    if lost.timestamp == 0 or not head_kind(&keys.head):
+        return Status.OK
+    return note_whole(keys, RULE_EXPIRY, keys.head.lifetime.dot, lost)
+
+
 cdef void _count_expired(Keyspace keys, int64_t deadline_before) noexcept nogil:
     if head_deadline(&keys.head) != deadline_before or not head_kind(&keys.head):
         keys.expired_keys += deadline_before <= keys.clock.now_ms() and reserved_range_of(keys.loaded_key()) != 0
@@ -341,13 +354,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 if status & CONFLICT and not own:
                     status = _note_lost(keys, &stood, &came)
         elif part.tag == PART_COUNTER:
-            row.origin = change.dot.origin
-            row.context = row.seen = row.basis = row.is_hidden = 0
-            row.counter = change.dot.timestamp
-            row.total = part.total
-            row.fraction = part.fraction
-            row.floor = 0
-            status = join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, &row, 1)
+            status = _delta_counter(keys, change, &part, r)
         elif part.tag == PART_FLOORS:
             for i in range(part.floor_count):
                 floor_at(part.floors, i, &row)
@@ -400,6 +407,31 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             return status
 
 
+cdef inline Row _row_of_total(const Change* change, const Part* part) noexcept nogil:
+    cdef Row row
+    memset(&row, 0, sizeof(Row))
+    row.origin, row.counter = change.dot.origin, change.dot.timestamp
+    row.total, row.fraction = part.total, part.fraction
+    return row
+
+
+cdef inline bint _keeps_earlier_total(const Part* part) noexcept nogil:
+    """Whether the floor that restarts a total follows an empty record; see `put_floor_anew`."""
+    return part.floor_count == 2 and load_u64(part.floors + 8) == 0 and load_u64(part.floors + 16) == 0
+
+
+cdef int _delta_counter(Keyspace keys, const Change* change, const Part* part, Reader rest) noexcept nogil:
+    cdef Row rows[2]
+    cdef Part floors
+    cdef bint keeps = reader_left(&rest) and part_next(&rest, &floors) == 1 and _keeps_earlier_total(&floors)
+    rows[0] = _row_of_total(change, part)
+    if keeps:
+        floor_at(floors.floors, 1, &rows[1])
+        rows[0].floor, rows[0].floor_total = rows[1].floor, rows[1].floor_total
+        rows[1].origin, rows[1].floor, rows[1].floor_total = change.dot.origin, 0, 0
+    return join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, rows, 1 + keeps)
+
+
 cdef inline bint _element_yields(const Change* change, int kind) noexcept nogil:
     """Whether the write of a field, score or JSON value shows only without concurrent plain ones."""
     return change.stamp & STAMP_ORDERED != 0 and TRAITS[kind].counters
@@ -448,7 +480,7 @@ cdef int _delta_lifetime(Keyspace keys, const Change* change, const Part* part, 
         if head.record.entries[i - 1].dot.timestamp <= stable:
             remove_ttl_entries(head, head.record.entries[i - 1].dot)
     if part.flags & (REPLACES_ENTRIES | ADDS_ENTRY):
-        remove_ttl_entries(head, change.dot)
+        remove_ttl_entries(head, change.dot, not part.flags & REPLACES_ENTRIES)
     for i in range(part.dot_count):
         seen = dot_at(part.dots, i)
         remove_ttl_entries(head, seen)
@@ -520,12 +552,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
         yields = _element_yields(change, part.kind) and not (<DataType>DATA_TYPES[part.kind]).is_trace(part.value)
         status = element_add_dot(&keys.their_element, change.dot, part.value, yields)
     if part.flags & ELEMENT_TOTAL:
-        row.origin = change.dot.origin
-        row.context = row.seen = row.basis = row.is_hidden = 0
-        row.counter = change.dot.timestamp
-        row.total = part.total
-        row.fraction = part.fraction
-        row.floor = 0
+        row = _row_of_total(change, part)
         if is_defeated(&keys.head, change):
             reset_row(&row)
         status |= join_rows(
@@ -538,6 +565,11 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
         )
     if status < 0:
         return status
+    if part.flags & ELEMENT_TOTAL and _keeps_earlier_total(part) and keys.their_element.row_count == 1:
+        if rows_insert_at(
+            &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, 1, row.origin
+        ) == NULL:
+            return Status.ERR_MEMORY
     if part.flags:
         held = head_collection(&keys.head, part.kind)
         if held == NULL:

@@ -5,7 +5,7 @@ from libc.stdint cimport uint64_t
 from everwrite.crdt.change cimport Change, Part, dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.state cimport Head, Row, rows_find
-from everwrite.keys.conflicts cimport note_overridden
+from everwrite.keys.conflicts cimport RULE_OVERRIDE, note_whole
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.status cimport Status
 
@@ -50,7 +50,7 @@ cdef int _note_unseen_write(Keyspace keys, Dot notice, const Part* part) noexcep
             # A row may only repeat the horizon.
             if write.origin != notice.origin and not vector_covers(keys.key_horizon(), write.origin, write.timestamp):
                 newest = write
-    return note_overridden(keys, notice, newest) if newest.timestamp else Status.OK
+    return note_whole(keys, RULE_OVERRIDE, notice, newest) if newest.timestamp else Status.OK
 
 
 cdef uint64_t _seen_by_override(Keyspace keys, uint64_t origin, const Part* part) noexcept nogil:

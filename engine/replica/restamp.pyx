@@ -367,10 +367,10 @@ cdef class Restamper:
 
 
 cdef void _drop_field_ends(Element* element) noexcept:
-    """The marks only guide repairs."""
+    """The marks have no origin to restamp. The totals that they hide go with them."""
     cdef size_t i, kept = 0
     for i in range(element.row_count):
-        if not is_field_end(element.rows[i].origin):
+        if not (is_field_end(element.rows[i].origin) or element.rows[i].is_hidden):
             element.rows[kept] = element.rows[i]
             kept += 1
     element.row_count = kept

@@ -233,7 +233,7 @@ cdef class Store:
             return
         # Queued repairs live in memory only. A store that can't write them is still closed.
         with suppress(EverwriteError):
-            while self.repair_expiry(wait=False):
+            while self.repair_expiry():
                 pass
         self.errors.closed = True
         with nogil:
@@ -491,14 +491,9 @@ cdef class Store:
         """The `ExpiryConflicts` that wait for `repair_expiry`."""
         return self.receiver.settler.expiry_conflicts
 
-    def repair_expiry(self, int limit=1000, *, bint wait=True):
-        """Repair this store's updates of fields that expired elsewhere, and of items that were renumbered there.
-
-        Returns the number of updates made, less than `limit` when done. With `wait`, a repair is put off while the
-        other replica's backlog is still arriving. A large repair takes several calls, which count as `limit` updates.
-        With `wait`, a call also ends after many keys that need no update, and sets `expiry_conflicts.has_more`.
-        """
-        made = 0 if self.errors.closed else self.receiver.settler.expiry_conflicts.repair(wait, limit)
+    def repair_expiry(self, int limit=1000):
+        """Make up to `limit` of the repairs that had to wait while the store was read-only. Returns their number."""
+        made = 0 if self.errors.closed else self.receiver.settler.expiry_conflicts.repair(limit)
         return self.committer.checked_commit(made) if made else 0
 
     def reclaim(self):

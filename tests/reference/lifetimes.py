@@ -6,11 +6,13 @@ what it removes, and a view is computed from scratch. A time is a pair of Unix m
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from math import inf
 
 Time = tuple[float, int]
 START: Time = (0, 0)
+WINDOW_DELAY_MS = 1000
 CONDITIONS = {
     "": lambda old, new: True,
     "nx": lambda old, new: old == inf,
@@ -26,20 +28,21 @@ def after(time: Time) -> Time:
 
 @dataclass(frozen=True)
 class Entry:
-    """A write of the TTL. `until` is 0 if it only starts a lifetime, and infinite for PERSIST."""
+    """`until` is infinite for PERSIST, and 0 unless the entry sets a TTL. `role` is then creation, run, or empty."""
 
     until: float = 0
     since: Time = START
     cut: Time = START
     basis: Time = START
     spare: float = 0
-    counts: bool = False
+    role: str = ""
+    is_window: bool = False
     follows_writes: bool = False
 
 
 @dataclass(eq=False)
 class Update:
-    """`action` is set, delete, count, add, or empty if it writes nothing."""
+    """`action` is set, delete, count, add, or empty if it writes nothing. `total`: when a count's total began."""
 
     region: int
     time: Time
@@ -52,10 +55,10 @@ class Update:
     born: Time = START
     keeps_ttl: bool = False
     is_stable: bool = False
+    total: Time = START
 
-    @property
-    def only_marks(self) -> bool:
-        return self.entry.counts and not self.entry.until and self.entry.since == self.time
+    def is_stale(self, born: Time, has_register: bool) -> bool:
+        return has_register and self.time < born if self.entry.role == "creation" else self.entry.basis < born
 
 
 @dataclass
@@ -66,24 +69,24 @@ class Lifetime:
     cut: Time = START
     basis: Time = START
     spare: float = 0
-    counts: bool = False
+    region: int = -1
 
 
-def last_lifetime(entries: list[Update], life: Lifetime) -> Lifetime:
+def last_lifetime(entries: list[Update], life: Lifetime, permanent: Collection[Update] = ()) -> Lifetime:
     """Entries whose intervals overlap are one lifetime."""
+    last = (0, START)
     for update in sorted(entries, key=lambda each: (each.entry.since, each.time)):
-        entry = update.entry
-        if update.only_marks:
-            continue
+        entry, until = update.entry, inf if update in permanent else update.entry.until
         if (life.deadline, 0) <= entry.since:
-            life = Lifetime(
-                since=entry.since, cut=max(life.cut, min(life.end, entry.since), entry.cut), basis=life.basis
-            )
-        if entry.until:
-            life.end = max(life.end, (entry.until, 0), after(update.time))
-        life.deadline, life.spare = max(life.deadline, entry.until), max(life.spare, entry.spare)
-        life.basis = max(life.basis, entry.basis)
-    life.counts = any(each.entry.counts and each.entry.cut >= life.cut for each in entries)
+            cut = max(life.cut, min(life.end, entry.since), entry.cut)
+            life, last = Lifetime(since=entry.since, cut=cut, basis=life.basis), (0, START)
+        elif entry.cut <= life.since:
+            life.cut = max(life.cut, entry.cut)
+        if until:
+            life.end = max(life.end, (until, 0), after(update.time))
+        if (until, update.time) > last:
+            last, life.deadline, life.region = (until, update.time), until, update.region
+        life.spare, life.basis = max(life.spare, entry.spare), max(life.basis, entry.basis)
     return life
 
 
@@ -103,31 +106,51 @@ class View:
             self.writes.append(self.register)
             born = born if self.register.keeps_ttl else self.register.time
 
-        stale = [each for each in self.entries if each.entry.basis < born]
-        fresh = [each for each in self.entries if each.entry.basis >= born]
-        begun = min((each.entry.since for each in fresh if not each.only_marks), default=START)
+        has_register = self.register in self.writes
+        self.runs = [each for each in self.entries if each.entry.role == "run"]
+        stale = [each for each in self.entries if each not in self.runs and each.is_stale(born, has_register)]
+        fresh = [each for each in self.entries if each not in self.runs and each not in stale]
+        begun = min((each.entry.since for each in fresh), default=START)
         start = max(born, begun) if born == self.born else born
         old = last_lifetime(stale, Lifetime())
         old_cut = min(old.end if START < old.end <= start else old.cut, start)
-        self.life = life = last_lifetime(fresh, Lifetime(since=born, cut=old_cut))
+        permanent = [each for each in fresh if each.entry.role == "creation" and not _is_renewed(each.entry, fresh)]
+        self.life = life = last_lifetime(fresh, Lifetime(since=born, cut=old_cut), permanent)
+        self.expired_creations = _expired_creations(fresh, stale, life, now_ms)
         if life.deadline and self.register not in self.writes:
-            life.deadline = max([life.deadline, *(each.entry.until for each in stale if each.entry.follows_writes)])
-            life.end = max(life.end, (life.deadline, 0))
+            for each in sorted(stale, key=_time):
+                if each.entry.follows_writes and each.entry.until > life.deadline:
+                    life.deadline, life.region = each.entry.until, each.region
+                    life.end = max(life.end, (life.deadline, 0))
         life.basis = max(life.basis, born, self.born)
-        newest, spare = max(map(_time, additions), default=START), max(life.spare, old.deadline)
-        if life.deadline and newest >= life.end and ((spare, 0) > newest or not life.counts):
-            life.cut = life.since = life.end
-            life.deadline, life.spare = spare if (spare, 0) > newest else 0, 0
+        self.is_late = False
+        self._admit_late_writes(max(map(_time, additions), default=START), max(life.spare, old.deadline))
 
         self.deadline = life.deadline or inf
         self.has_expired = self.deadline <= now_ms
         self.unhidden = [each for each in self.writes if self.written_at(each) >= life.cut]
         self.shown = [] if self.has_expired else sorted(self.unhidden, key=_time)
 
+    def _admit_late_writes(self, newest: Time, spare: float) -> None:
+        life = self.life
+        runs = [each for each in self.runs if each.time >= life.end]
+        spare = max([spare, *(each.entry.spare for each in runs)])
+        has_window = any(each.entry.is_window for each in self.entries)
+        end_too = any(has_window or each.action == "count" for each in runs)
+        if life.deadline and newest >= life.end and ((spare, 0) > newest or not end_too):
+            life.cut = life.since = life.end
+            life.deadline, life.spare, self.is_late = spare if (spare, 0) > newest else 0, 0, True
+
     def written_at(self, write: Update) -> Time:
-        """A region's increments are one total, which is as new as the last of them."""
-        total = (each for each in self.writes if each.action == "count" and each.region == write.region)
+        """A region's increments form totals, each of which is as new as its last increment."""
+        total = (each for each in self.writes if each.action == "count" and each.total == write.total)
         return max(map(_time, total)) if write.action == "count" else write.time
+
+    def collect(self) -> View:
+        """Take from `shown` what garbage collection removes of expired creations that a permanent one outlasts."""
+        for region, upto in self.expired_creations:
+            self.shown = [each for each in self.shown if each.region != region or self.written_at(each) > upto]
+        return self
 
     def value(self) -> dict[str, str] | str | None:
         if any(each.action == "add" for each in self.shown):
@@ -140,6 +163,21 @@ class View:
         return max(
             [(self.deadline, 0), *(after(each.time) for each in self.updates if each.action in ("count", "add"))]
         )
+
+
+def _is_renewed(creation: Entry, entries: list[Update]) -> bool:
+    """Whether the key that had expired before a creation was renewed in time."""
+    return any(each.entry.since < creation.cut < (each.entry.until, 0) for each in entries)
+
+
+def _expired_creations(fresh: list[Update], stale: list[Update], life: Lifetime, now_ms: int) -> list[tuple[int, Time]]:
+    """The regions whose writes a key without a TTL has outlasted, each with the time of the last such write."""
+    outlasted = [each for each in fresh if each.entry.since >= life.since]
+    outlasted = [each for each in outlasted if each.entry.until or each.entry.cut > life.since]
+    outlasted += [each for each in stale if each.entry.follows_writes]
+    if life.deadline != inf or any((each.entry.until or each.entry.cut[0]) > now_ms for each in outlasted):
+        return []
+    return [(each.region, each.time if each.entry.until else each.entry.cut) for each in outlasted]
 
 
 def _time(update: Update) -> Time:
@@ -159,20 +197,22 @@ class Replica:
         basis = max(stable, view.life.basis, view.register.time if view.register else START)
         entry = Entry(since=time, cut=view.life.cut, basis=basis)
         if getattr(self, f"_{name}")(view, update, entry, *words) is not False:
-            own = {each for each in view.entries if each.region == self.region}
-            update.replaces |= own if update.entry else set()
+            replaced = view.runs if update.entry and update.entry.role == "run" else view.entries
+            update.replaces |= {each for each in replaced if each.region == self.region and update.entry}
             self.updates.add(update)
 
     def _give_ttl(self, view, update, entry, until):
         life = view.life
         before = 0 if view.deadline == inf else view.deadline
         spare = max(before, life.spare)
-        counts = life.counts and any(each.entry.counts and not each.is_stable for each in view.entries)
+        recent = (each.entry for each in view.entries if update.time[0] - each.time[0] < WINDOW_DELAY_MS)
+        is_window = until != inf and any(each.role == "creation" or each.is_window for each in recent)
         since = min(life.since if life.since > START else min(map(view.written_at, view.shown)), entry.since)
         own = [each for each in self.updates if each.region == self.region and not each.is_stable]
         last = max(own, key=_time, default=None)
         follows = bool(last) and (last not in view.entries or not last.entry.until or last.entry.follows_writes)
-        update.entry = Entry(until, since, entry.cut, entry.basis, spare if spare > until else 0, counts, follows)
+        spare = spare if spare > until else 0
+        update.entry = Entry(until, since, entry.cut, entry.basis, spare, "", is_window, follows)
         update.replaces = set(view.entries)
 
     def _pexpire(self, view, update, entry, milliseconds, condition=""):
@@ -194,47 +234,60 @@ class Replica:
             return
         cut = view.cut_of_expired() if view.has_expired and _takes_updates(view) else START
         update.replaces = {each for each in view.entries if each.region == self.region}
+        has_others = len(view.entries) > len(update.replaces)
+        if any(each.entry.role == "creation" for each in view.entries):
+            update.replaces = set(view.entries)
         if until or cut > START:
             update.entry = Entry(until, update.time, cut, update.time)
-        if update.entry or len(view.entries) > len(update.replaces):
+        if update.entry or has_others:
             update.born = update.time
 
     def _del(self, view, update, entry):
         update.action, update.removes = "delete", set(view.writes)
         if view.deadline != inf and not _takes_updates(view):
             update.replaces, update.born = set(view.entries), update.time
+        elif view.deadline == inf and any(each.entry.role == "creation" for each in view.entries):
+            update.replaces = set(view.entries)
+            update.entry = replace(entry, since=view.life.since) if entry.cut > START else None
 
     def _add(self, view, update, entry):
         """What every write of an element or increment does to the TTL."""
         if view.shown:
-            return
+            return self._update(view, update)
         has_expired = view.has_expired and view.unhidden
         unstable = max((each.time for each in self.updates if not each.is_stable), default=START)
         update.born = START if has_expired else unstable
-        entry = replace(entry, cut=view.cut_of_expired() if view.has_expired else entry.cut)
+        entry = replace(entry, cut=view.cut_of_expired() if view.has_expired else entry.cut, role="creation")
         if update.born > START:
             entry = replace(entry, basis=update.time)
             update.removes |= set(view.writes) - set(view.unhidden)
-        update.entry = entry if update.born > START or entry.cut > START else None
-        update.replaces = set(view.entries)
+        update.entry, update.replaces = entry, set(view.entries)
+        return None
+
+    def _update(self, view, update):
+        """A write that builds on another region's unstable creation or TTL says so in a run."""
+        life, has_ttl = view.life, view.deadline != inf
+        stable = max((each.time for each in self.updates if each.is_stable), default=START)
+        bases = [each for each in view.entries if (each.entry.until if has_ttl else each.entry.role == "creation")]
+        if view.register in view.shown and view.register.region != self.region and not has_ttl:
+            bases.append(view.register)
+        awaited = max([START, *(each.time for each in bases), *(each.entry.since for each in view.runs)])
+        if awaited > stable and (life.region != self.region or life.end == START or view.is_late):
+            update.entry = Entry(since=awaited, spare=view.deadline if has_ttl else 0, role="run")
+        elif not has_ttl and all(each.is_stable and each.entry.role for each in view.entries):
+            update.replaces = set(view.entries)
 
     def _incrby(self, view, update, entry, amount):
         update.action, update.value = "count", amount
         self._add(view, update, entry)
         if view.register in view.shown and not view.register.keeps_ttl:
             update.born = view.register.time
-        if any(each.action == "count" and each.region == self.region for each in view.shown):
-            return
-        update.removes |= {each for each in view.writes if each.action == "count" and each.region == self.region}
-        is_shared = any(each.region != self.region and not each.is_stable for each in self.updates)
-        own = next((each for each in view.entries if each.region == self.region), None)
-        is_marked = own and own.entry.counts and not own.entry.until and own.entry.cut >= view.life.cut
-        is_cleared = own and view.register in view.shown and own.entry.basis < max(view.born, update.born)
-        if is_marked or (own and own.entry.until > (update.time[0] if is_cleared else 0)):
-            return
-        if view.shown and not view.life.deadline and is_shared:
-            since = view.life.since if own and not own.only_marks else entry.since
-            update.entry = replace(entry, since=since, counts=True)
+        own = [each for each in view.writes if each.action == "count" and each.region == self.region]
+        last = max(own, key=_time, default=None)
+        update.total = last.total if last in view.shown else update.time
+        if last not in view.shown:
+            # A region keeps one earlier total for a renewal.
+            update.removes |= {each for each in own if each.total != last.total}
 
     def _hset(self, view, update, entry, name, value=""):
         update.action, update.name, update.value = "add", name, value

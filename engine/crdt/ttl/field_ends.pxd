@@ -1,20 +1,50 @@
-"""The mark that the end of an expired field leaves in that field's element.
+"""The marks with which a field's element tells the increments of an ended lifetime from those of a new one.
 
-An end removes the field's writes and its TTL, so without a mark a state could not tell it from an HDEL or HPERSIST. The
-mark is a row that only has a floor, so it is joined, kept by deletes and collected as any other floor:
+An increment of an expired field resets the totals that its store has seen. The marks deal with the others. Each is a
+row that only has a floor, so it is joined and kept by deletes as any other floor. Its origin never writes:
 
-- its origin is incarnation 0, which never writes, of the store that set the TTL;
-- its floor is the timestamp of the end;
-- its floor's total is the timestamp of the TTL.
+- The *cut* has origin 0, and the timestamp at which the field has expired as its floor. It hides older totals.
+- A *run* has incarnation 0 of a store as its origin, and the expiry time that the store knew as its floor's total. It
+  spares the store's totals that began before it, if that time is after the cut.
+
+Release 0.6 has written marks with the origin of a run, but without its fraction. They have no effect.
 """
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
+
+from everwrite.crdt.state cimport Element, Row, rows_find
+
+cdef enum:
+    FIELD_CUT_ORIGIN = 0
+    FIELD_RUN_FRACTION = 1
 
 
-cdef inline uint64_t field_end_origin(uint64_t ttl_origin) noexcept nogil:
-    return ttl_origin >> 16 << 16
+cdef inline uint64_t field_run_origin(uint64_t origin) noexcept nogil:
+    return origin >> 16 << 16
 
 
 cdef inline bint is_field_end(uint64_t row_origin) noexcept nogil:
     """Whether a row of an element is a mark. Its origin and floor then name no update."""
-    return row_origin == field_end_origin(row_origin)
+    return row_origin == field_run_origin(row_origin)
+
+
+cdef inline int64_t field_run_deadline(const Element* field, const Row* row) noexcept nogil:
+    """The expiry time that the run of a total has; 0: there is no run."""
+    cdef const Row* run = rows_find(field.rows, field.row_count, field_run_origin(row.origin))
+    return run.floor_total if run != NULL and run.floor_fraction and run.floor > row.floor else 0
+
+
+cdef inline void hide_ended_increments(Element* field) noexcept nogil:
+    """Derive `is_hidden` of the rows. Increments of a value that has survived the end belong to that value."""
+    if field.row_count == 0 or field.rows[0].origin != FIELD_CUT_ORIGIN:
+        return
+    cdef uint64_t cut = field.rows[0].floor, written = UINT64_MAX
+    cdef Row* row
+    cdef size_t i
+    for i in range(field.size):
+        written = min(written, field.dots[i].dot.timestamp)
+    for i in range(field.row_count):
+        row = &field.rows[i]
+        row.is_hidden = row.floor < row.counter < min(cut, written) and (
+            field_run_deadline(field, row) <= <int64_t>(cut >> 16)
+        )

@@ -1,10 +1,11 @@
 """Which fields of a map have expired, and the local index that finds them.
 
-A field's TTL is an element of kind KIND_FIELD_TTL with the field's name. Its newest write holds the expiry time, and
-applies unless the field has a newer write. docs/internals/formats/state.md has the bytes.
+A field's TTL is an element of kind KIND_FIELD_TTL with the field's name. Each of its writes has an expiry time, and
+a *basis*: the timestamp of the field's value that it was meant for. Of those for the newest value the longest applies,
+unless the field has a newer value. docs/internals/formats/state.md has the bytes.
 
-Invariants: every TTL element has exactly one index entry, under the time of its newest write, whether or not it
-applies; `Head.field_deadline` is the earliest of these times.
+Invariants: every TTL element has exactly one index entry, under its `ttl_deadline`, whether or not that applies;
+`Head.field_deadline` is the earliest of these times.
 Thread safety: needs the keyspace's lock. Times are Unix ms, and negative results are a `Status`.
 """
 
@@ -14,6 +15,11 @@ from everwrite.crdt.state cimport Element, Head
 from everwrite.storage.lsm cimport Lsm
 from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Buffer, Slice
+
+cdef enum FieldTtlFormat:
+    # Of a write with a basis: the expiry time, a byte of flags, and the basis. Any other has its own timestamp as that.
+    FIELD_TTL_BYTES = 17
+    FIELD_PERSISTS = 1      # the field has no TTL. The time is that of the TTL before, when the element can go.
 
 
 cdef inline bint fields_due(const Head* head, int64_t now_ms) noexcept nogil:

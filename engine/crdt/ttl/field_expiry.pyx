@@ -1,8 +1,7 @@
 """The expiry times of fields; see field_expiry.pxd."""
 
-from libc.stdint cimport INT64_MAX, int64_t, uint8_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.clock cimport dot_compare
 from everwrite.crdt.element_cursor cimport find_element
 from everwrite.crdt.state cimport (
     IF_GREATER, IF_LESS, KIND_FIELD_TTL, KIND_MAP, SPACE_FIELD_EXPIRY, Element, Head, collection_key,
@@ -37,35 +36,54 @@ cdef void _release(Lookup* lookup) noexcept nogil:
     element_free(&lookup.element)
 
 
-cdef int64_t ttl_deadline(const Element* ttl) noexcept nogil:
-    cdef int64_t given, held = 0
+cdef struct FieldTtl:
+    # What the writes of a TTL element amount to.
+    int64_t deadline
+    uint64_t basis
+    bint persists
+
+
+cdef FieldTtl _resolve_ttl(const Element* ttl) noexcept nogil:
+    cdef FieldTtl held = FieldTtl(0, 0, False), given
     cdef Slice value
     cdef int condition
     cdef size_t i
     for i in range(ttl.size):
         value = ttl.dots[i].value
         if value.size < 8:
-            return 0
+            return FieldTtl(0, 0, False)
         # Another store may have sent any number.
-        given, condition = max(<int64_t>load_u64(value.data), <int64_t>1), value.data[8] if i and value.size > 8 else 0
-        if not condition or (condition == IF_GREATER and given > held) or (condition == IF_LESS and given < held):
-            held = given
+        given = FieldTtl(max(<int64_t>load_u64(value.data), <int64_t>1), ttl.dots[i].dot.timestamp, False)
+        condition = value.data[8] if i and value.size == 9 else 0
+        if value.size == FIELD_TTL_BYTES:
+            given.basis, given.persists = load_u64(value.data + 9), value.data[8] == FIELD_PERSISTS
+            if given.basis < held.basis:
+                continue
+            if given.basis == held.basis:
+                condition, given.persists = IF_GREATER, given.persists or held.persists
+        if condition and not (
+            (condition == IF_GREATER and given.deadline > held.deadline)
+            or (condition == IF_LESS and given.deadline < held.deadline)
+        ):
+            given.deadline = held.deadline
+        held = given
     return held
+
+
+cdef int64_t ttl_deadline(const Element* ttl) noexcept nogil:
+    return _resolve_ttl(ttl).deadline
 
 
 cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil:
     cdef Lookup lookup
-    cdef const Element* ttl = &lookup.element
-    cdef int64_t deadline
     if not element_live(field):
         return 0
-    deadline = _look_up(&lookup, lsm, key, NULL, KIND_FIELD_TTL, name)
-    if deadline > 0:
-        deadline = ttl_deadline(ttl)
-        if deadline and field.size and dot_compare(field.dots[field.size - 1].dot, ttl.dots[ttl.size - 1].dot) > 0:
-            deadline = 0
+    cdef int status = _look_up(&lookup, lsm, key, NULL, KIND_FIELD_TTL, name)
+    cdef FieldTtl ttl = _resolve_ttl(&lookup.element) if status > 0 else FieldTtl(status, 0, False)
     _release(&lookup)
-    return deadline
+    if status > 0 and (ttl.persists or (field.size and field.dots[field.size - 1].dot.timestamp > ttl.basis)):
+        return 0
+    return ttl.deadline
 
 
 cdef int64_t visible_until(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil:

@@ -3,7 +3,8 @@
 An entry says that the key lives from `since` until `until`. Entries merge as the elements of a set do, and a write of
 the TTL replaces those that it has seen. Entries whose intervals overlap form one *lifetime*, which lasts until the
 longest of them. The key shows its last lifetime: writes before the *cut* are hidden, and return if an entry arrives
-that closes the gap. docs/internals/formats/state.md has the bytes and the rule.
+that closes the gap. A *creation* is an entry that lasts until a TTL replaces it, and a *run* is one that says which TTL
+a write had seen. docs/internals/formats/state.md has the bytes and the rule.
 
 Invariant: the deadline and the cut are functions of the joined head. Nothing here reads a clock.
 Functions that return an int return a `Status`.
@@ -17,8 +18,8 @@ from everwrite.util.coding cimport Buffer, Reader
 
 cdef enum LifetimeAction:
     # The flags of a PART_LIFETIME.
-    REPLACES_ENTRIES = 1    # the listed ones, and that of its own origin
-    ADDS_ENTRY = 2
+    REPLACES_ENTRIES = 1    # the listed ones, and those of its own origin
+    ADDS_ENTRY = 2          # alone: a run, which replaces only its origin's run
     BEGINS_VALUE = 4        # it is a SET, replacement or delete: older entries become stale
     KEEPS_TTL = 8           # it writes the register, but the key's entries still apply
     DROPS_HIDDEN = 16       # its other parts only remove hidden writes
@@ -30,22 +31,21 @@ cdef inline uint64_t timestamp_at(int64_t deadline_ms) noexcept nogil:
     return UINT64_MAX if deadline_ms > INT64_MAX >> 16 else <uint64_t>deadline_ms << 16
 
 
-cdef inline bint is_counting_mark(const TtlEntry* entry) noexcept nogil:
-    return entry.until == 0 and entry.ends_late_writes
-
-
 # An entry without its dot, which the caller has. Reading sets `r.failed` if it is malformed.
 cdef void get_ttl_entry(Reader* r, TtlEntry* entry, Dot dot) noexcept nogil
 cdef int put_ttl_entry(Buffer* into, const TtlEntry* entry) noexcept nogil
 cdef int lifetime_decode(Head* head, Reader* r) noexcept nogil       # after the register
 cdef int lifetime_encode(const Head* head, Buffer* into) noexcept nogil
 
-cdef const TtlEntry* find_ttl_entry(const Head* head, uint64_t origin) noexcept nogil    # NULL if there is none
+cdef const TtlEntry* find_ttl_entry(const Head* head, uint64_t origin) noexcept nogil    # one of them, or NULL
 cdef int add_ttl_entry(Head* head, const TtlEntry* entry) noexcept nogil
-cdef void remove_ttl_entries(Head* head, Dot upto) noexcept nogil    # that origin's, up to the timestamp
+# That origin's, up to the timestamp.
+cdef void remove_ttl_entries(Head* head, Dot upto, bint only_runs=*) noexcept nogil
 cdef int join_lifetime(Head* mine, const Head* theirs) noexcept nogil    # before the contexts are joined
 
 cdef uint64_t newest_addition(const Head* head) noexcept nogil       # the timestamp of an element or increment
+cdef Dot lost_late_write(const Head* head) noexcept nogil            # the newest that ends with the TTL it missed, or 0
+cdef bint is_outlasted(const Head* head, const TtlEntry* entry) noexcept nogil    # see `Lifetime.outlasted`
 cdef uint64_t birth_of_value(const Head* head) noexcept nogil        # entries with a lower basis are stale
 # Derive the deadline and the cut, and hide the register and the increments before the cut. Decoding does this.
 cdef void resolve_lifetime(Head* head) noexcept nogil

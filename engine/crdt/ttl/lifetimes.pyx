@@ -19,9 +19,16 @@ cdef enum EntryFlag:
     ENTRY_SINCE = 4
     ENTRY_CUT = 8
     ENTRY_SPARE = 16
-    ENTRY_ENDS_LATE_WRITES = 32
+    # With an `until`:
+    ENTRY_WINDOW = 32
     ENTRY_FOLLOWS_WRITES = 64
-    ENTRY_ENDS_KEY = 128        # an eviction if it has an `until`, else the removal of the expired key
+    ENTRY_EVICTED = 128
+    # Without, it has one of these roles or none:
+    ENTRY_RUN = 32
+    ENTRY_CREATION = 64
+    ENTRY_COUNTING_RUN = 96
+    ENTRY_REMOVAL = 128
+    ENTRY_ROLES = 224
 
 cdef enum RecordFlag:
     # Below the number of entries.
@@ -43,10 +50,11 @@ cdef void get_ttl_entry(Reader* r, TtlEntry* entry, Dot dot) noexcept nogil:
     entry.since = dot.timestamp - (get_varint(r) if flags & ENTRY_SINCE else 0)
     entry.cut = dot.timestamp - get_varint(r) if flags & ENTRY_CUT else 0
     entry.spare = <int64_t>((dot.timestamp >> 16) + get_varint(r)) if flags & ENTRY_SPARE else 0
-    entry.ends_late_writes = flags & ENTRY_ENDS_LATE_WRITES != 0
-    entry.follows_writes = flags & ENTRY_FOLLOWS_WRITES != 0
-    entry.is_evicted = flags & ENTRY_ENDS_KEY != 0 and entry.until != 0
-    entry.is_removal = flags & ENTRY_ENDS_KEY != 0 and entry.until == 0
+    cdef int traits = flags if entry.until else 0, role = 0 if entry.until else flags & ENTRY_ROLES
+    entry.is_window, entry.is_evicted = traits & ENTRY_WINDOW != 0, traits & ENTRY_EVICTED != 0
+    entry.follows_writes = traits & ENTRY_FOLLOWS_WRITES != 0
+    entry.is_run, entry.counts = role == ENTRY_RUN or role == ENTRY_COUNTING_RUN, role == ENTRY_COUNTING_RUN
+    entry.is_creation, entry.is_removal = role == ENTRY_CREATION, role == ENTRY_REMOVAL
     r.failed |= entry.until < 0 or entry.spare < 0
 
 
@@ -54,8 +62,9 @@ cdef uint8_t _entry_flags(const TtlEntry* entry) noexcept nogil:
     return (
         ENTRY_UNTIL * (entry.until != 0) | ENTRY_BASIS * (entry.basis != entry.dot.timestamp)
         | ENTRY_SINCE * (entry.since != entry.dot.timestamp) | ENTRY_CUT * (entry.cut != 0)
-        | ENTRY_SPARE * (entry.spare != 0) | ENTRY_ENDS_LATE_WRITES * (entry.ends_late_writes != 0)
-        | ENTRY_FOLLOWS_WRITES * (entry.follows_writes != 0) | ENTRY_ENDS_KEY * (entry.is_evicted or entry.is_removal)
+        | ENTRY_SPARE * (entry.spare != 0) | ENTRY_WINDOW * entry.is_window | ENTRY_EVICTED * entry.is_evicted
+        | ENTRY_FOLLOWS_WRITES * entry.follows_writes | ENTRY_RUN * entry.is_run | ENTRY_COUNTING_RUN * entry.counts
+        | ENTRY_CREATION * entry.is_creation | ENTRY_REMOVAL * entry.is_removal
     )
 
 
@@ -148,38 +157,47 @@ cdef int add_ttl_entry(Head* head, const TtlEntry* entry) noexcept nogil:
     return Status.OK
 
 
-cdef void remove_ttl_entries(Head* head, Dot upto) noexcept nogil:
+cdef void remove_ttl_entries(Head* head, Dot upto, bint only_runs=False) noexcept nogil:
     cdef TtlEntry* entries = head.record.entries
     cdef size_t i, kept = 0
     for i in range(head.record.count):
-        if entries[i].dot.origin != upto.origin or entries[i].dot.timestamp > upto.timestamp:
+        if entries[i].dot.origin != upto.origin or entries[i].dot.timestamp > upto.timestamp or (
+            only_runs and not entries[i].is_run
+        ):
             entries[kept] = entries[i]
             kept += 1
     head.record.count = kept
 
 
+cdef const TtlEntry* _entry_with(const Head* head, Dot dot) noexcept nogil:
+    cdef size_t i
+    for i in range(head.record.count):
+        if dot_compare(head.record.entries[i].dot, dot) == 0:
+            return &head.record.entries[i]
+    return NULL
+
+
 cdef int join_lifetime(Head* mine, const Head* theirs) noexcept nogil:
-    cdef const TtlEntry* given
-    cdef const TtlEntry* held
-    cdef Dot dot
+    cdef const TtlEntry* entry
     cdef size_t i
     mine.record.born = max(mine.record.born, theirs.record.born)
     mine.record.kept = max(mine.record.kept, theirs.record.kept)
-    for i in range(mine.record.count, 0, -1):
-        dot = mine.record.entries[i - 1].dot
-        given = find_ttl_entry(theirs, dot.origin)
-        if head_context(theirs, dot.origin) >= dot.timestamp and (given == NULL or dot_compare(given.dot, dot) != 0):
-            remove_ttl_entries(mine, dot)
+    cdef size_t kept = 0
+    for i in range(mine.record.count):
+        entry = &mine.record.entries[i]
+        if head_context(theirs, entry.dot.origin) < entry.dot.timestamp or _entry_with(theirs, entry.dot) != NULL:
+            mine.record.entries[kept] = entry[0]
+            kept += 1
+    mine.record.count = kept
     for i in range(theirs.record.count):
-        given = &theirs.record.entries[i]
-        held = find_ttl_entry(mine, given.dot.origin)
+        entry = &theirs.record.entries[i]
         # Of two copies the collected one wins, because it stands for the entries that its side has dropped.
-        if head_context(mine, given.dot.origin) < given.dot.timestamp or (
-            held != NULL and dot_compare(held.dot, given.dot) == 0 and _entry_flags(given) == ENTRY_UNTIL
-        ):
-            remove_ttl_entries(mine, given.dot)
-            if add_ttl_entry(mine, given) < 0:
-                return Status.ERR_MEMORY
+        if _entry_flags(entry) == ENTRY_UNTIL and _entry_with(mine, entry.dot) != NULL:
+            remove_ttl_entries(mine, entry.dot)
+        elif head_context(mine, entry.dot.origin) >= entry.dot.timestamp:
+            continue
+        if add_ttl_entry(mine, entry) < 0:
+            return Status.ERR_MEMORY
     return Status.OK
 
 
@@ -196,21 +214,43 @@ cdef uint64_t newest_addition(const Head* head) noexcept nogil:
     return newest
 
 
-cdef inline bint _only_marks(const TtlEntry* entry) noexcept nogil:
-    """A counting mark with a `since` has replaced an entry that started the lifetime, and stands for it."""
-    return is_counting_mark(entry) and entry.since == entry.dot.timestamp
+cdef inline bint _has_value(const Head* head) noexcept nogil:
+    """Whether the register is live, shown or hidden."""
+    return head.has_register and (head.hides_register or not head.tombstone)
 
 
-cdef void _extend_lifetime(Lifetime* life, const TtlEntry* entry) noexcept nogil:
+cdef inline bint _is_stale(const Head* head, const TtlEntry* entry, uint64_t born) noexcept nogil:
+    """Whether it was meant for an older value. The writes of a concurrent creation survive all but a newer SET."""
+    if entry.is_creation:
+        return entry.dot.timestamp < born and _has_value(head)
+    return entry.basis < born
+
+
+cdef bint _is_permanent(const Head* head, const TtlEntry* entry, uint64_t born) noexcept nogil:
+    """Whether it has created a key without a TTL. After an expiry that a renewal has undone, it was an update."""
+    cdef const TtlEntry* other
+    cdef size_t i
+    if not entry.is_creation or _is_stale(head, entry, born):
+        return False
+    for i in range(head.record.count):
+        other = &head.record.entries[i]
+        if other.since < entry.cut < timestamp_at(other.until) and not _is_stale(head, other, born):
+            return False
+    return True
+
+
+cdef void _extend_lifetime(Lifetime* life, const TtlEntry* entry, int64_t until) noexcept nogil:
     """Add the next entry in the order of `since`. After a gap it starts a new lifetime."""
     if (life.end if life.is_evicted else timestamp_at(life.deadline)) <= entry.since:
         life.cut = max(life.cut, min(life.end, entry.since), entry.cut)
         life.since, life.end, life.deadline, life.spare = entry.since, 0, 0, 0
-    if entry.until:
+    elif entry.cut <= life.since:
+        life.cut = max(life.cut, entry.cut)
+    if until:
         # The entry's writer had seen the writes up to its dot, so they are never late.
-        life.end = max(life.end, timestamp_at(entry.until), entry.dot.timestamp + 1)
-    if entry.until > life.deadline or (entry.until == life.deadline and dot_compare(entry.dot, life.dot) > 0):
-        life.deadline, life.dot, life.is_evicted = entry.until, entry.dot, entry.is_evicted
+        life.end = max(life.end, timestamp_at(until), entry.dot.timestamp + 1)
+    if until > life.deadline or (until == life.deadline and dot_compare(entry.dot, life.dot) > 0):
+        life.deadline, life.dot, life.is_evicted = until, entry.dot, entry.is_evicted
     life.spare, life.basis = max(life.spare, entry.spare), max(life.basis, entry.basis)
 
 
@@ -222,20 +262,17 @@ cdef void _last_lifetime(const Head* head, uint64_t born, bint stale, Lifetime* 
     # While a cluster is being finalized, some nodes still write the TTL as a register.
     if head.has_expiry and register_deadline(head) and (head.expiry_dot.timestamp < born) == stale:
         memset(&plain, 0, sizeof(plain))
-        plain.dot, plain.until = head.expiry_dot, head.deadline
-        _extend_lifetime(life, &plain)
+        plain.dot = head.expiry_dot
+        _extend_lifetime(life, &plain, head.deadline)
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        if (entry.basis < born) == stale and not _only_marks(entry):
-            _extend_lifetime(life, entry)
-    for i in range(head.record.count):
-        entry = &head.record.entries[i]
-        life.ends_late_writes |= entry.ends_late_writes and (entry.basis < born) == stale and entry.cut >= life.cut
+        if _is_stale(head, entry, born) == stale and not entry.is_run:
+            _extend_lifetime(life, entry, INT64_MAX if _is_permanent(head, entry, born) else entry.until)
 
 
 cdef uint64_t birth_of_value(const Head* head) noexcept nogil:
     cdef uint64_t written = head.rank or head.dot.timestamp
-    if head.has_register and not (head.tombstone or head_is_fold(head)) and written != head.record.kept:
+    if _has_value(head) and not head_is_fold(head) and written != head.record.kept:
         return written
     return head.record.born
 
@@ -246,7 +283,7 @@ cdef uint64_t _start_of_value(const Head* head, uint64_t born) noexcept nogil:
     cdef size_t i
     for i in range(head.record.count if born == head.record.born else 0):
         entry = &head.record.entries[i]
-        if entry.basis >= born and not _only_marks(entry):
+        if not (_is_stale(head, entry, born) or entry.is_run):
             return max(born, entry.since)
     return born
 
@@ -261,15 +298,54 @@ cdef void _spare_survivors(const Head* head, uint64_t born, Lifetime* life) noex
             life.deadline, life.dot, life.end = entry.until, entry.dot, max(life.end, timestamp_at(entry.until))
 
 
-cdef void _admit_late_writes(Lifetime* life, int64_t spare_ms, uint64_t newest) noexcept nogil:
+cdef void _admit_late_writes(const Head* head, Lifetime* life, int64_t spare_ms) noexcept nogil:
     """Writes after the end of the last lifetime start another one, with the longer TTL that they may have seen."""
+    cdef uint64_t newest = newest_addition(head)
+    cdef bint has_run = False, counts = False, has_window = False
+    cdef const TtlEntry* entry
+    cdef size_t i
     if life.deadline == 0 or newest < life.end or life.is_evicted:
         return
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        has_window |= entry.is_window
+        if entry.is_run and entry.dot.timestamp >= life.end:
+            has_run, counts, spare_ms = True, counts or entry.counts, max(spare_ms, entry.spare)
     if timestamp_at(spare_ms) <= newest:
-        if life.ends_late_writes:
+        # A rate limiter sets its TTL once. Writes that saw its creation, but not that TTL, must not make it permanent.
+        if counts or (has_run and has_window):
             return
         spare_ms = 0
     life.cut, life.since, life.deadline, life.spare, life.is_late = life.end, life.end, spare_ms, 0, True
+
+
+cdef Dot lost_late_write(const Head* head) noexcept nogil:
+    cdef Dot newest = Dot(0, 0)
+    cdef size_t i
+    if head.lifetime.deadline == 0 or head.lifetime.is_late or head.lifetime.is_evicted:
+        return newest
+    for i in range(head.record.count):
+        if head.record.entries[i].dot.timestamp >= max(head.lifetime.end, newest.timestamp):
+            newest = head.record.entries[i].dot
+    return newest if newest_addition(head) >= head.lifetime.end else Dot(0, 0)
+
+
+cdef bint is_outlasted(const Head* head, const TtlEntry* entry) noexcept nogil:
+    if _is_stale(head, entry, birth_of_value(head)):
+        return entry.follows_writes
+    return entry.since >= head.lifetime.since and (entry.until != 0 or entry.cut > head.lifetime.since)
+
+
+cdef int64_t _outlasted_deadline(const Head* head) noexcept nogil:
+    """Of a key whose last lifetime has no end. 0 also if a PERSIST is the reason."""
+    cdef const TtlEntry* entry
+    cdef int64_t deadline = 0
+    cdef size_t i
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        if is_outlasted(head, entry):
+            deadline = max(deadline, entry.until or <int64_t>(entry.cut >> 16))
+    return 0 if deadline == INT64_MAX else deadline
 
 
 cdef void resolve_lifetime(Head* head) noexcept nogil:
@@ -287,8 +363,10 @@ cdef void resolve_lifetime(Head* head) noexcept nogil:
         _last_lifetime(head, born, True, &replaced)
         life.cut, life.since = min(replaced.end if 0 < replaced.end <= start else replaced.cut, start), born
     _last_lifetime(head, born, False, life)
+    if life.deadline == INT64_MAX:
+        life.outlasted = _outlasted_deadline(head)
     _spare_survivors(head, born, life)
-    _admit_late_writes(life, max(life.spare, replaced.deadline), newest_addition(head))
+    _admit_late_writes(head, life, max(life.spare, replaced.deadline))
     life.basis = max(life.basis, born, head.record.born)
     if life.deadline == INT64_MAX:
         life.deadline = 0
@@ -312,6 +390,8 @@ cdef bint collect_lifetime(Head* head) noexcept nogil:
     cdef LifetimeRecord* record = &head.record
     cdef const Lifetime* life = &head.lifetime
     cdef TtlEntry plain
+    if life.outlasted:
+        return False
     if life.deadline == 0:
         head.has_expiry = False
         record.count = record.kept = 0

@@ -3,15 +3,18 @@
 cimport cython
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
+from everwrite.crdt.change cimport put_deadline_over
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_get
 from everwrite.crdt.ttl.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.key_filter cimport KeyFilter
-from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, head_hidden_deadline, head_ttl_dot, put_expiry_key
+from everwrite.crdt.state cimport (
+    SPACE_EXPIRY, Kind, head_deadline, head_hidden_deadline, head_hides_writes, head_kind, head_ttl_dot, put_expiry_key,
+)
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.types.hashes.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.preloading cimport PRELOAD_POLLS_MAX, PRELOAD_READS_MAX, preload_cleared
-from everwrite.keys.ttl.lifetime_writes cimport drop_hidden_writes
+from everwrite.keys.ttl.lifetime_writes cimport drop_expired_writes, has_other_writers, hides_expired_content
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
@@ -138,6 +141,8 @@ cdef int _remove(Keyspace keys, bint stable) noexcept nogil:
 
 
 cdef int _remove_any_size(Keyspace keys, Slice key, bint stable) noexcept nogil:
+    if not stable and head_kind(&keys.head) and hides_expired_content(keys):
+        return delta_begin(keys) or put_deadline_over(&keys.delta, head_ttl_dot(&keys.head)) or delta_end(keys)
     cdef int status = _remove(keys, stable)
     if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
         status = reset_increments(keys, key) or _remove(keys, stable)
@@ -167,10 +172,14 @@ cdef bint _may_drop_hidden(Keyspace keys, const ReapBound* bound, bint defer_for
     cdef size_t i
     if defer_foreign and _is_deferred(keys, head_ttl_dot(&keys.head), keys.clock.now_ms() - at_ms):
         return False
-    for i in range(keys.head.size if bound != NULL and bound.seen != NULL else 0):
+    if bound == NULL:
+        return not has_other_writers(keys)
+    if not head_hides_writes(&keys.head):
+        return _is_stable(keys, bound, head_ttl_dot(&keys.head))
+    for i in range(keys.head.size if bound.seen != NULL else 0):
         if min(keys.head.rows[i].context, start) > vector_get(bound.seen, keys.head.rows[i].origin):
             return False
-    return bound == NULL or keys.background() != &keys.nothing
+    return keys.background() != &keys.nothing
 
 
 cdef int64_t _removal_work(Keyspace keys) noexcept nogil:
@@ -249,7 +258,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     cdef int64_t retry_ms = INT64_MAX
     cdef int64_t looks_max = <int64_t>limit * FOREIGN_LOOKS if scan is None else <int64_t>limit + 1
     cdef bint resumes = scan is not None and scan.cursor.size > 0
-    cdef int looked = 0, removed = 0, waiting = 0, removed_before
+    cdef int looked = 0, removed = 0, waiting = 0, hidden = 0, removed_before
     cdef int status
     if keys.errors.failed:
         return Status.ERR_FAILED
@@ -299,7 +308,8 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
         if head_deadline(&keys.head) != deadline and head_hidden_deadline(&keys.head) == deadline:
             if _may_drop_hidden(keys, bound, defer_foreign, deadline):
                 removed += <int>_removal_work(keys)
-                status = drop_hidden_writes(keys)
+                status = drop_expired_writes(keys)
+            hidden += removed == removed_before
             # Either the key still waits, or its other index entries are new to this iterator.
             next_look, first_left = min(next_look, now + RESCAN_MS), min(first_left, deadline)
         elif head_deadline(&keys.head) != deadline and keys.head.field_deadline == deadline:
@@ -338,7 +348,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     if status < 0:
         return status
     # Keys that wait for the bound are looked at again on every call, so they must not count as work.
-    return max(looked, removed) if bound == NULL else removed
+    return max(looked - hidden, removed) if bound == NULL else removed
 
 
 cdef int op_reap_some(
@@ -382,7 +392,7 @@ cdef int op_reap_some(
                     status = _remove_any_size(keys, indexed_key(buffer_slice(cursor)), True)
             elif status >= 0 and head_hidden_deadline(&keys.head) == deadline:
                 if _may_drop_hidden(keys, bound, True, deadline):
-                    status = drop_hidden_writes(keys)
+                    status = drop_expired_writes(keys)
             elif status >= 0 and keys.head.field_deadline == deadline:
                 status = _remove_fields(keys, before, limit, bound, True, &retry_ms)
                 if status > 0:

@@ -1,17 +1,20 @@
 """Hiding and revealing the elements of ended lifetimes; see hidden_writes.pxd."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, PART_ELEMENT, PART_FLOORS, Change, Part, part_next, put_clear, put_element_reset, put_floor_list,
+    put_register_end,
 )
+from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.join cimport join_rows
+from everwrite.crdt.join cimport join_rows, keep_total
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
 from everwrite.crdt.state cimport (
-    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_SET, KIND_STRING, Element, ElementDot, Row, element_add_dot,
-    element_clear, element_decode, element_encode, element_free, element_has_increments, element_init, head_count,
-    head_find, row_live,
+    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_SET, KIND_STRING, Element, ElementDot, Head, Row, earlier_total,
+    element_add_dot, element_clear, element_decode, element_encode, element_free, element_has_increments, element_init,
+    head_count, head_find, head_live_kinds, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
@@ -78,6 +81,30 @@ cdef void _splitter_free(Splitter* splitter) noexcept nogil:
     element_free(&splitter.whole)
 
 
+cdef int _add_row(Element* element, const Row* row) noexcept nogil:
+    """Add a row of one side. An origin's earlier total may lie on the other side than its current one."""
+    cdef Row* held = <Row*>rows_find(element.rows, element.row_count, row.origin)
+    if held == NULL or earlier_total(element.rows, element.row_count, held) != NULL or not (
+        held.counter > held.floor > row.counter > row.floor
+    ):
+        return min(join_rows(&element.rows, &element.row_count, &element.row_capacity, row, 1), 0)
+    if (held := keep_total(&element.rows, &element.row_count, &element.row_capacity, held)) == NULL:
+        return Status.ERR_MEMORY
+    held[0] = row[0]
+    held.is_hidden = False
+    return Status.OK
+
+
+cdef int _add_floor_of_earlier(Element* shown, const Row* hidden) noexcept nogil:
+    """A state brings the resets of a hidden earlier total to the shown side, where the current one would drop them."""
+    cdef Row* row = keep_total(&shown.rows, &shown.row_count, &shown.row_capacity, &shown.rows[shown.row_count - 1])
+    if row == NULL:
+        return Status.ERR_MEMORY
+    row[0] = hidden[0]
+    row.counter, row.floor, row.is_hidden = 0, max(hidden.floor, 1), False
+    return Status.OK
+
+
 cdef int _gather_side(Keyspace keys, int kind, Slice name, Buffer* stored, Element* whole) noexcept nogil:
     """Copy an element to `stored`, and add its writes and rows to `whole`."""
     cdef Element* side = &keys.element
@@ -89,7 +116,12 @@ cdef int _gather_side(Keyspace keys, int kind, Slice name, Buffer* stored, Eleme
     status = min(status, 0) or element_encode(side, stored) or element_decode(side, buffer_slice(stored))
     for i in range(side.size):
         status = status or element_add_dot(whole, side.dots[i].dot, side.dots[i].value, side.dots[i].yields)
-    return status or min(join_rows(&whole.rows, &whole.row_count, &whole.row_capacity, side.rows, side.row_count), 0)
+    if kind != KIND_HIDDEN:
+        status = status or join_rows(&whole.rows, &whole.row_count, &whole.row_capacity, side.rows, side.row_count)
+        return min(status, 0)
+    for i in range(side.row_count):
+        status = status or _add_row(whole, &side.rows[i])
+    return status
 
 
 cdef int _store_side(Keyspace keys, const Splitter* splitter, uint64_t cut, bint hidden) noexcept nogil:
@@ -109,8 +141,10 @@ cdef int _store_side(Keyspace keys, const Splitter* splitter, uint64_t cut, bint
             status = status or element_add_dot(side, write.dot, write.value, write.yields)
     for i in range(splitter.whole.row_count):
         row = &splitter.whole.rows[i]
-        if (row_live(row) and row.counter < cut) == hidden:
-            status = status or min(join_rows(&side.rows, &side.row_count, &side.row_capacity, row, 1), 0)
+        if (row.floor < row.counter < cut) == hidden:
+            status = status or _add_row(side, row)
+        elif not hidden and side.row_count and side.rows[side.row_count - 1].origin == row.origin:
+            status = status or _add_floor_of_earlier(side, row)
     keys.encoded.size = 0
     status = status or element_encode(side, &keys.encoded)
     cdef Slice stored = buffer_slice(&splitter.hidden if hidden else &splitter.shown)
@@ -186,29 +220,56 @@ cdef int align_with_state(Keyspace keys) noexcept nogil:
     return hide_writes(keys, cut) if cut > keys.head.lifetime.cut and head_count(&keys.theirs, KIND_HIDDEN) else 0
 
 
-cdef int _put_hidden_floors(Keyspace keys) noexcept nogil:
-    cdef int status = Status.OK
+cdef inline bint _is_among(const Row* row, Dot upto) noexcept nogil:
+    return row.floor < row.counter <= upto.timestamp and (upto.origin == 0 or row.origin == upto.origin)
+
+
+cdef int _put_resets(Keyspace keys, int mask, Dot upto) noexcept nogil:
+    """The floors of the string and of these kinds, for one origin's increments up to a timestamp. Origin 0: for all."""
+    cdef Element* element = &keys.element
+    cdef Walk walk
+    cdef Slice name
     cdef Row row
     cdef size_t i
+    cdef int kind, status = Status.OK
     for i in range(keys.head.size):
         row = keys.head.rows[i]
-        if row.is_hidden:
-            row.is_hidden = False
+        row.is_hidden = False
+        if _is_among(&row, upto):
             status = status or put_u8(&keys.delta, PART_FLOORS) or put_floor_list(&keys.delta, &row, 1)
+    for kind in range(KIND_SET, KIND_HIDDEN + 1):
+        if status or not (mask >> kind & 1 and TRAITS[kind].counters):
+            continue
+        status = keys.walk_elements(kind, &walk)
+        walk.now_ms = live_elements_view(kind)
+        while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+            status = walk_element(&walk, keys.lsm, element)
+            for i in range(element.row_count):
+                element.rows[i].is_hidden = not _is_among(&element.rows[i], upto)
+            if status or not element_has_increments(element):
+                continue
+            if kind == KIND_HIDDEN:
+                status = put_element_reset(&keys.delta, name.data[0], _own_name(name), element)
+            else:
+                status = put_element_reset(&keys.delta, kind, name, element)
+        walk_free(&walk, keys.lsm)
     return status
 
 
 cdef int put_hidden_removals(Keyspace keys) noexcept nogil:
-    cdef Walk walk
-    cdef Slice name
-    cdef int status = _put_hidden_floors(keys)
-    if status or head_count(&keys.head, KIND_HIDDEN) == 0:
-        return status
-    status = keys.walk_elements(KIND_HIDDEN, &walk)
-    walk.now_ms = live_elements_view(KIND_HIDDEN)
-    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
-        status = walk_element(&walk, keys.lsm, &keys.element)
-        if status == Status.OK and element_has_increments(&keys.element):
-            status = put_element_reset(&keys.delta, name.data[0], _own_name(name), &keys.element)
-    walk_free(&walk, keys.lsm)
-    return status or put_clear(&keys.delta, 1 << KIND_HIDDEN, &keys.head, keys.background(), keys.head.lifetime.cut - 1)
+    cdef uint64_t upto = keys.head.lifetime.cut - 1
+    cdef int mask = 1 << KIND_HIDDEN if head_count(&keys.head, KIND_HIDDEN) else 0
+    cdef int status = _put_resets(keys, mask, Dot(0, upto))
+    return status if status or not mask else put_clear(&keys.delta, mask, &keys.head, keys.background(), upto)
+
+
+cdef int put_origin_removals(Keyspace keys, Dot upto) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef int mask = head_live_kinds(head)
+    cdef int status = _put_resets(keys, mask, upto)
+    cdef Vector context = Vector(&upto, 1, 1)
+    cdef Head nothing
+    memset(&nothing, 0, sizeof(Head))
+    if head.has_register and not head.tombstone and head.dot.origin == upto.origin:
+        status = status or (put_register_end(&keys.delta, head) if head.dot.timestamp <= upto.timestamp else 0)
+    return status if status or not mask else put_clear(&keys.delta, mask, &nothing, &context)

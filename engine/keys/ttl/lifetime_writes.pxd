@@ -7,9 +7,12 @@ Thread safety: needs the lock.
 """
 
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
 
 cdef bint has_other_writers(Keyspace keys) noexcept nogil       # another region, or another embedded store
+cdef bint shares_lifetimes(Keyspace keys, Slice key) noexcept nogil    # it has some, and they can read TTL entries
 # Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil
 cdef int put_lifetime(Keyspace keys) noexcept nogil             # appended to the finished `keys.delta`, if it needs one
-cdef int drop_hidden_writes(Keyspace keys) noexcept nogil       # by a change of its own
+# By a change of its own: the hidden writes, or else those of an outlasted creation.
+cdef int drop_expired_writes(Keyspace keys) noexcept nogil

@@ -4,9 +4,9 @@ from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
-    ELEMENT_TOTAL, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY, PART_LIFETIME, PART_REGISTER,
-    PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, change_parse, part_next, put_dot,
-    put_register_end,
+    ELEMENT_TOTAL, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY, PART_FLOORS,
+    PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, change_parse,
+    part_next, put_dot, put_register_end,
 )
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
@@ -16,14 +16,14 @@ from everwrite.crdt.state cimport (
     head_count, head_deadline, head_evicted, head_hides_writes, head_kind, register_deadline, row_live, rows_find,
 )
 from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, find_ttl_entry,
-    is_counting_mark, newest_addition, put_ttl_entry, timestamp_at,
+    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, is_outlasted, newest_addition,
+    put_ttl_entry, timestamp_at,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport delta_begin, delta_end, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.hidden_writes cimport put_hidden_removals
+from everwrite.keys.ttl.hidden_writes cimport put_hidden_removals, put_origin_removals
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, put_slice, put_u8, put_varint, reader_of
 from everwrite.util.status cimport Status
@@ -31,6 +31,7 @@ from everwrite.util.status cimport Status
 cdef enum:
     EXPIRY_PART_BYTES = 9
     DATED_ELEMENTS_MAX = 32     # a larger collection counts as older than any TTL
+    WINDOW_DELAY_MS = 1000      # a TTL that follows the key's creation within this time is part of it
 
 
 cdef struct Intent:
@@ -42,7 +43,7 @@ cdef struct Intent:
     bint replaces
     bint writes             # an element
     bint counts             # it increments the string or an element
-    bint counts_string
+    bint removes
     bint sets_sibling
     bint ends_ttl
     bint gives_ttl
@@ -63,14 +64,22 @@ cdef inline bint _is_node(Keyspace keys) noexcept nogil:
     return keys.region_count != 0 or keys.has_other_regions
 
 
-cdef bint has_other_writers(Keyspace keys) noexcept nogil:
+cdef bint _has_other_writers_of(Keyspace keys, Slice key) noexcept nogil:
     cdef size_t i
     if _is_node(keys):
-        return keys.is_shared(keys.loaded_key())
+        return keys.is_shared(key)
     for i in range(keys.applied.size):
         if keys.applied.dots[i].origin >> 16 != keys.own_origin >> 16:
             return True
     return False
+
+
+cdef bint has_other_writers(Keyspace keys) noexcept nogil:
+    return _has_other_writers_of(keys, keys.loaded_key())
+
+
+cdef bint shares_lifetimes(Keyspace keys, Slice key) noexcept nogil:
+    return keys.writes_lifetimes and _has_other_writers_of(keys, key)
 
 
 cdef inline bint _may_get_other_writers(Keyspace keys) noexcept nogil:
@@ -86,10 +95,12 @@ cdef inline bint _writes_entries(Keyspace keys) noexcept nogil:
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil:
     if not keys.expired or head_deadline(&keys.head) == 0 or head_evicted(&keys.head):
         return False
-    # The write ends this origin's yielding, so a late delete would defeat its hidden writes only at some replicas.
+    # An ordered write may take a lock, so it gets a new basis. A late delete would then defeat this origin's hidden
+    # writes only at some replicas.
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
-    if own != NULL and own.basis & YIELD_MARK and not vector_covers(keys.key_horizon(), own.origin, own.context):
-        return False
+    if own != NULL and own.basis & YIELD_MARK and keys.yields_in(keys.loaded_key()):
+        if not _is_stable_dot(keys, Dot(own.origin, own.context)):
+            return False
     return _writes_entries(keys) and has_other_writers(keys)
 
 
@@ -104,35 +115,57 @@ cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
             intent.writes |= part.flags != 0 and part.flags != ELEMENT_TOTAL
             intent.sets_sibling |= part.flags != 0 and TRAITS[part.kind].replaced
         elif part.tag == PART_COUNTER:
-            intent.counts = intent.counts_string = True
+            intent.counts = True
         elif part.tag == PART_EXPIRY:
             intent.gives_ttl, intent.deadline, intent.evicts = True, part.deadline, part.flags & TTL_EVICTED != 0
         intent.sets |= part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags == 0)
         intent.folds |= part.tag == PART_REGISTER and part.flags == REGISTER_FOLD
         intent.deletes |= part.tag == PART_REGISTER and part.flags == REGISTER_TOMBSTONE
+        intent.removes |= part.tag == PART_CLEAR or part.tag == PART_FLOORS or part.tag == PART_REGISTER
         intent.replaces |= part.tag == PART_REPLACEMENT
         intent.ends_ttl |= part.tag == PART_DEADLINE_OVER
         intent.is_finished |= part.tag == PART_LIFETIME
 
 
-cdef uint64_t _newest_unstable_update(Keyspace keys, uint64_t except_origin) noexcept nogil:
+cdef inline bint _is_stable_dot(Keyspace keys, Dot dot) noexcept nogil:
+    return vector_covers(keys.key_horizon(), dot.origin, dot.timestamp)
+
+
+cdef uint64_t _newest_unstable_update(Keyspace keys) noexcept nogil:
     cdef uint64_t newest = 0
-    cdef const Row* row
     cdef size_t i
     for i in range(keys.head.size):
-        row = &keys.head.rows[i]
-        if row.origin != except_origin and not vector_covers(keys.key_horizon(), row.origin, row.context):
-            newest = max(newest, row.context)
+        if not _is_stable_dot(keys, Dot(keys.head.rows[i].origin, keys.head.rows[i].context)):
+            newest = max(newest, keys.head.rows[i].context)
     return newest
 
 
 cdef bint _has_unstable_writes(Keyspace keys) noexcept nogil:
     """Whether other stores may lack an update of the key by this origin that did not just set the TTL."""
     cdef uint64_t updated = head_context(&keys.head, keys.own_origin)
-    cdef const TtlEntry* own = find_ttl_entry(&keys.head, keys.own_origin)
-    if vector_covers(keys.key_horizon(), keys.own_origin, updated):
-        return False
-    return own == NULL or own.dot.timestamp < updated or own.until == 0 or own.follows_writes
+    cdef const TtlEntry* entry
+    cdef size_t i
+    for i in range(keys.head.record.count):
+        entry = &keys.head.record.entries[i]
+        if entry.dot.origin == keys.own_origin and entry.dot.timestamp == updated:
+            if entry.until and not entry.follows_writes:
+                return False
+    return not _is_stable_dot(keys, Dot(keys.own_origin, updated))
+
+
+cdef bint _has_creation(const Head* head) noexcept nogil:
+    cdef size_t i
+    for i in range(head.record.count):
+        if head.record.entries[i].is_creation:
+            return True
+    return False
+
+
+cdef size_t _count_foreign_entries(Keyspace keys) noexcept nogil:
+    cdef size_t i, count = 0
+    for i in range(keys.head.record.count):
+        count += keys.head.record.entries[i].dot.origin != keys.own_origin
+    return count
 
 
 cdef uint64_t _oldest_in(const Row* rows, size_t size, uint64_t oldest) noexcept nogil:
@@ -189,10 +222,10 @@ cdef void _plan_ttl(Keyspace keys, int64_t deadline, LifetimePlan* plan) noexcep
     # Whoever misses this entry may go on writing under the longer TTL.
     if max(before, life.spare) > plan.entry.until:
         plan.entry.spare = max(before, life.spare)
-    for i in range(keys.head.record.count if life.ends_late_writes else 0):
+    for i in range(keys.head.record.count):
         seen = &keys.head.record.entries[i]
-        if seen.ends_late_writes and not vector_covers(keys.key_horizon(), seen.dot.origin, seen.dot.timestamp):
-            plan.entry.ends_late_writes = True
+        if (seen.is_creation or seen.is_window) and deadline:
+            plan.entry.is_window |= (plan.entry.dot.timestamp - seen.dot.timestamp) >> 16 < WINDOW_DELAY_MS
 
 
 cdef void _plan_value(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
@@ -208,31 +241,36 @@ cdef void _plan_value(Keyspace keys, const Intent* intent, LifetimePlan* plan) n
             plan.actions |= KEEPS_TTL
             plan.born = birth_of_value(head)
         return
-    # A plain SET makes other entries stale without naming them, so it never waits for a third region's log.
-    plan.lists_entries = not is_shared or intent.replaces or keys.yields_in(keys.loaded_key())
+    # A plain SET makes other TTLs stale without naming them, so it does not wait for a third region's log.
+    plan.lists_entries = not is_shared or intent.replaces or keys.yields_in(keys.loaded_key()) or _has_creation(head)
     plan.entry.until, plan.entry.cut = intent.deadline, 0
     if keys.expired and takes_updates(keys) and has_other_writers(keys):
         plan.entry.cut = _cut_of_expired(head, intent.dot.timestamp)
     plan.actions = REPLACES_ENTRIES * (head_deadline(head) != 0 or head.record.count != 0)
     if plan.entry.until or plan.entry.cut:
         plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
-    if is_shared and (
-        plan.actions & ADDS_ENTRY or head.record.count > (find_ttl_entry(head, keys.own_origin) != NULL)
-        or intent.replaces
-    ):
+    if is_shared and (plan.actions & ADDS_ENTRY or _count_foreign_entries(keys) or intent.replaces):
         plan.actions |= BEGINS_VALUE
 
 
+cdef void _plan_start(Keyspace keys, LifetimePlan* plan) noexcept nogil:
+    """Replace the entries of a key without a TTL by one that only keeps its earlier lifetimes hidden."""
+    plan.actions = REPLACES_ENTRIES | ADDS_ENTRY * (plan.entry.cut != 0)
+    plan.entry.since = min(keys.head.lifetime.since, plan.entry.since)
+
+
 cdef void _plan_delete(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
-    plan.removes_hidden = True
-    # A delete that repeats the TTL leaves the entries to the updates that survive it.
-    if not intent.gives_ttl and keys.head.has_record and head_deadline(&keys.head):
-        plan.actions = REPLACES_ENTRIES | BEGINS_VALUE * _may_get_other_writers(keys)
+    if head_deadline(&keys.head):
+        # A delete that repeats the TTL leaves the entries to the updates that survive it.
+        if not intent.gives_ttl and keys.head.has_record:
+            plan.actions = REPLACES_ENTRIES | BEGINS_VALUE * _may_get_other_writers(keys)
+    elif _has_creation(&keys.head):
+        _plan_start(keys, plan)     # or that would make a concurrent creation permanent
 
 
 cdef void _plan_removal(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
     """The removal of an expired key. Unless it is stable, concurrent updates must end with the key."""
-    plan.actions, plan.removes_hidden = REPLACES_ENTRIES | ADDS_ENTRY, True
+    plan.actions, plan.removes_hidden = REPLACES_ENTRIES | ADDS_ENTRY, intent.removes
     plan.entry.is_removal = True
     if keys.expired and _may_get_other_writers(keys):
         plan.entry.cut = _cut_of_expired(&keys.head, intent.dot.timestamp)
@@ -249,43 +287,50 @@ cdef void _plan_creation(Keyspace keys, const Intent* intent, LifetimePlan* plan
         plan.entry.cut = _cut_of_expired(head, intent.dot.timestamp)
     if (head_evicted(head) or not (has_expired and head_kind(head))) and not was_removed and has_other_writers(keys):
         # A client or an eviction has emptied the key, and a concurrent TTL was meant for the old content.
-        plan.born = _newest_unstable_update(keys, 0)
+        plan.born = _newest_unstable_update(keys)
     if plan.born:
         plan.entry.basis, plan.removes_hidden = intent.dot.timestamp, True
-    if plan.born or plan.entry.cut or plan.entry.until:
+    plan.entry.is_creation = not (plan.entry.until or intent.sets) and has_other_writers(keys)
+    if plan.born or plan.entry.cut or plan.entry.until or plan.entry.is_creation:
         plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
     elif head.record.count or intent.ends_ttl:
         plan.actions = REPLACES_ENTRIES
 
 
-cdef bint _joins_count(Keyspace keys, const Intent* intent) noexcept nogil:
-    """Whether this is the origin's first increment of another region's key, whose TTL may be on its way."""
+cdef uint64_t _awaited_entry(Keyspace keys, uint64_t stable) noexcept nogil:
+    """The timestamp of another origin's creation or TTL that a write builds on, and that a replica may lack; or 0.
+
+    This store has all updates up to `stable`.
+    """
     cdef const Head* head = &keys.head
-    cdef const Row* own = rows_find(head.rows, head.size, keys.own_origin)
-    cdef const TtlEntry* entry = find_ttl_entry(head, keys.own_origin)
-    cdef bint is_cleared, is_persistent = head.lifetime.end == UINT64_MAX
-    if head_deadline(head) or is_persistent:
-        return False
-    # The mark replaces the origin's entry. Of TTLs, only one that has passed and that a SET has cleared may go.
-    if entry != NULL and entry.until:
-        is_cleared = head.has_register and not head.tombstone and entry.basis < birth_of_value(head)
-        if not is_cleared or timestamp_at(entry.until) > intent.dot.timestamp:
-            return False
-    if entry != NULL and is_counting_mark(entry) and entry.cut >= head.lifetime.cut:
-        return False
-    if intent.counts_string and own != NULL and row_live(own):
-        return False
-    if not intent.counts_string and own != NULL and own.context > max(head.lifetime.cut, head.record.born):
-        if not (vector_covers(keys.key_horizon(), own.origin, own.context) or (entry != NULL and entry.is_removal)):
-            return False
-    return _newest_unstable_update(keys, keys.own_origin) != 0 and has_other_writers(keys)
+    cdef const Lifetime* life = &head.lifetime
+    cdef const TtlEntry* entry
+    cdef uint64_t awaited = 0
+    cdef size_t i
+    # Every replica gets this origin's own entry before the write.
+    if life.dot.origin == keys.own_origin and life.end and not life.is_late:
+        return 0
+    # A SET that creates the key writes no entry.
+    if head.has_register and not (head.tombstone or life.deadline or _is_stable_dot(keys, head.dot)):
+        awaited = head.dot.timestamp if head.dot.origin != keys.own_origin else 0
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        if entry.is_run:
+            awaited = max(awaited, entry.since) if entry.since > stable else awaited
+        elif (entry.until != 0 if life.deadline else entry.is_creation) and not _is_stable_dot(keys, entry.dot):
+            awaited = max(awaited, entry.dot.timestamp)
+    return awaited
 
 
-cdef void _keep_start(Keyspace keys, const TtlEntry* own, LifetimePlan* plan) noexcept nogil:
-    """If the origin's entry has started a lifetime, the one that replaces it must go on hiding the earlier writes."""
-    if own != NULL and not (is_counting_mark(own) and own.since == own.dot.timestamp):
-        plan.actions |= ADDS_ENTRY
-        plan.entry.since = keys.head.lifetime.since
+cdef bint _has_only_spent_entries(Keyspace keys) noexcept nogil:
+    """Whether a key that never had a TTL is known to all. Compaction does not reach one that is written constantly."""
+    cdef const TtlEntry* entry
+    cdef size_t i
+    for i in range(keys.head.record.count):
+        entry = &keys.head.record.entries[i]
+        if not ((entry.is_run or entry.is_creation) and entry.cut == 0 and _is_stable_dot(keys, entry.dot)):
+            return False
+    return keys.head.record.count != 0 and not head_deadline(&keys.head)
 
 
 cdef inline bint _has_unrecorded_birth(Keyspace keys) noexcept nogil:
@@ -295,24 +340,25 @@ cdef inline bint _has_unrecorded_birth(Keyspace keys) noexcept nogil:
 
 cdef void _plan_update(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
     """A write of a key that exists, which says nothing of the TTL."""
-    cdef const TtlEntry* own = find_ttl_entry(&keys.head, keys.own_origin)
     cdef int64_t deadline = head_deadline(&keys.head)
+    cdef uint64_t awaited
     if deadline and keys.head.has_record and intent.dot.timestamp >= timestamp_at(deadline):
         _plan_ttl(keys, deadline, plan)     # or it would pass for a write that has missed the TTL
-    elif intent.writes and own != NULL and is_counting_mark(own):
-        plan.actions, plan.lists_entries = REPLACES_ENTRIES, False
-        _keep_start(keys, own, plan)
-    elif not intent.writes and _joins_count(keys, intent):
-        # A rate limiter sets its TTL once. Late increments must not make it permanent.
-        plan.actions, plan.lists_entries, plan.entry.ends_late_writes = REPLACES_ENTRIES | ADDS_ENTRY, False, True
-        _keep_start(keys, own, plan)
+    elif not (keys.head.record.count or (keys.head.has_register and has_other_writers(keys))):
+        return
+    elif awaited := _awaited_entry(keys, stamp_basis(keys, buffer_slice(&keys.key), False)):
+        plan.actions, plan.entry.is_run, plan.entry.counts = ADDS_ENTRY, True, intent.counts and not intent.writes
+        plan.entry.since, plan.entry.spare = awaited, deadline
+        plan.entry.cut, plan.entry.basis = 0, intent.dot.timestamp
+    elif _has_only_spent_entries(keys):
+        plan.actions = REPLACES_ENTRIES
 
 
 cdef int _put_plan(Keyspace keys, const LifetimePlan* plan) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef bint lists = plan.lists_entries and plan.actions & REPLACES_ENTRIES
     cdef bint lists_register = lists and register_deadline(head) != 0
-    cdef size_t i, count = head.record.count - (find_ttl_entry(head, keys.own_origin) != NULL) if lists else 0
+    cdef size_t i, count = _count_foreign_entries(keys) if lists else 0
     keys.encoded.size = 0
     cdef int status = put_ttl_entry(&keys.encoded, &plan.entry) if plan.actions & ADDS_ENTRY else Status.OK
     cdef uint64_t stable = stamp_basis(keys, buffer_slice(&keys.key), False) if lists else 0
@@ -336,6 +382,8 @@ cdef inline bint _may_need_lifetime(Keyspace keys, const Change* change) noexcep
         return True
     if (keys.head.size and keys.head.rows[0].origin != keys.own_origin) or _has_unrecorded_birth(keys):
         return True
+    if not head_kind(&keys.head) and has_other_writers(keys):
+        return True
     return size >= EXPIRY_PART_BYTES and (
         change.parts.data[0] == PART_REGISTER or change.parts.data[size - EXPIRY_PART_BYTES] == PART_EXPIRY
     )
@@ -357,6 +405,7 @@ cdef int put_lifetime(Keyspace keys) noexcept nogil:
     memset(&plan, 0, sizeof(plan))
     plan.lists_entries, plan.entry.dot, plan.entry.cut = True, change.dot, head.lifetime.cut
     plan.entry.since = plan.entry.basis = change.dot.timestamp
+    plan.removes_hidden = intent.deletes
     if _may_get_other_writers(keys):
         plan.entry.basis = min(_seen_births(keys), change.dot.timestamp)
 
@@ -364,7 +413,7 @@ cdef int put_lifetime(Keyspace keys) noexcept nogil:
         _plan_removal(keys, &intent, &plan)
     elif intent.replaces or (intent.sets and not intent.ends_ttl):
         _plan_value(keys, &intent, &plan)
-    elif intent.deletes:
+    elif intent.deletes and not adds:
         _plan_delete(keys, &intent, &plan)
     elif adds and (intent.ends_ttl or not head_kind(head)):
         _plan_creation(keys, &intent, &plan)
@@ -397,8 +446,29 @@ cdef int _put_hidden_parts(Keyspace keys, bint with_register) noexcept nogil:
     return (put_register_end(&keys.delta, &keys.head) if ends else <int>Status.OK) or put_hidden_removals(keys)
 
 
-cdef int drop_hidden_writes(Keyspace keys) noexcept nogil:
+cdef int _put_outlasted_parts(Keyspace keys, LifetimePlan* plan) noexcept nogil:
+    """Remove what each expired creation had written when it got its TTL. Later writes may have joined the other one."""
+    cdef const TtlEntry* entry
+    cdef int status = Status.OK
+    cdef size_t i
+    for i in range(keys.head.record.count):
+        entry = &keys.head.record.entries[i]
+        if is_outlasted(&keys.head, entry) and status == Status.OK:
+            status = put_origin_removals(keys, entry.dot if entry.until else Dot(entry.dot.origin, entry.cut - 1))
+    plan.lists_entries, plan.entry.cut = True, keys.head.lifetime.cut
+    plan.entry.dot = Dot(keys.own_origin, keys.clock.last)
+    plan.entry.since = plan.entry.basis = keys.clock.last
+    _plan_start(keys, plan)
+    return status
+
+
+cdef int drop_expired_writes(Keyspace keys) noexcept nogil:
     cdef LifetimePlan plan
     memset(&plan, 0, sizeof(plan))
     plan.actions = DROPS_HIDDEN
-    return delta_begin(keys) or _put_hidden_parts(keys, True) or _put_plan(keys, &plan) or delta_end(keys)
+    # The TTLs that a hidden SET has made stale must stay so.
+    plan.born = birth_of_value(&keys.head) if keys.head.hides_register else 0
+    cdef int status = delta_begin(keys)
+    if status == Status.OK:
+        status = _put_hidden_parts(keys, True) if head_hides_writes(&keys.head) else _put_outlasted_parts(keys, &plan)
+    return status or _put_plan(keys, &plan) or delta_end(keys)

@@ -12,7 +12,6 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.swept cimport offer_sweep, withdraw_sweep
 from everwrite.replica.log.frames cimport StagedPieces, log_pieces
 from everwrite.replica.space.horizon cimport Settler
-from everwrite.replica.ttl.field_conflicts cimport has_field_ends
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber
 from everwrite.replica.receiving.large_targets cimport sweeps_large_key
 from everwrite.replica.receiving.shadow_key cimport ParsedState, ShadowKey
@@ -173,7 +172,7 @@ cdef class LargeJoin:
         if change_validate(bytes_slice(window), True, &newest) < 0:
             raise _malformed_state()
         change_parse(bytes_slice(window), &change)
-        self.may_conflict = self.may_conflict or may_renumber(&change) or has_field_ends(&change)
+        self.may_conflict = self.may_conflict or may_renumber(&change)
         self.unchecked, self.last_checked = r, last
         return True
 
@@ -238,7 +237,7 @@ cdef class LargeJoin:
 
     cdef int merge(self, Settler settler, bint logs) except? -1:
         cdef Keyspace keys = self.keys, shadow = self.copy.shadow
-        # The merge reads the elements only to find renumbered items, and ended fields.
+        # The merge reads the elements only to find renumbered items.
         cdef Slice body = self.parsed.change.body if logs or self.may_conflict else bytes_slice(self.head)
         cdef uint64_t conflicts_lww = keys.conflicts_lww + shadow.conflicts_lww
         cdef bint notes = keys.notes.wanted

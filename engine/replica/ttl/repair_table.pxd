@@ -8,18 +8,14 @@ Thread safety: needs the store's lock and the GIL.
 cimport cython
 from libc.stdint cimport uint64_t
 
-from everwrite.storage.lsm_files cimport LsmFiles
-
 
 @cython.final
 cdef class RepairTable:
-    cdef LsmFiles lsm
     cdef object held            # an OrderedDict: by key, its repairs and their bytes
-    cdef readonly size_t held_bytes
-    # Three `ScratchMap`s. The keys in them are older than those in `held`, except `oldest`.
+    cdef size_t held_bytes
+    # Two `ScratchMap`s. The keys in them are older than those in `held`, except `oldest`.
     cdef object spilled         # by key, its number and its pickled repairs
     cdef object order           # by number, the key
-    cdef object pages           # by number and index, items of the repairs' own maps
     cdef uint64_t next_number
     cdef bytes oldest           # a key that `first` has loaded again, or None
 

@@ -2,54 +2,18 @@
 
 cimport cython
 
-from everwrite.replica.ttl.expiry_repairs cimport Repair
 from everwrite.storage.lsm_files cimport LsmFiles
 
 import pickle
 from collections import OrderedDict
-from io import BytesIO
-
-import msgpack
 
 from everwrite.storage.scratch_map import ScratchMap
 
 REPAIR_TABLE_BYTES = 16 << 20
 
 cdef enum:
-    REPAIR_OBJECT_BYTES = 1024      # of a repair without its key and content
+    REPAIR_OBJECT_BYTES = 1024      # of a repair without its key
     REPAIR_NUMBER_BYTES = 8
-
-
-class _RepairPickler(pickle.Pickler):
-    """Moves the items of each `ScratchMap` into `pages`, so that no pickle grows with a key."""
-
-    def __init__(self, file, pages, bytes number):
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self.pages, self.number, self.count = pages, number, 0
-
-    def persistent_id(self, value):
-        if type(value) is not ScratchMap:
-            return None
-        first, start = self.count, b""
-        while page := value.page(start):
-            self.pages.put(b"%b%d" % (self.number, self.count), msgpack.packb(page))
-            self.count, start = self.count + 1, page[len(page) - 1][0] + b"\0"
-        return first, self.count
-
-
-class _RepairUnpickler(pickle.Unpickler):
-    def __init__(self, file, pages, bytes number, lsm):
-        super().__init__(file)
-        self.pages, self.number, self.lsm = pages, number, lsm
-
-    def persistent_load(self, indexes):
-        loaded = ScratchMap(self.lsm)
-        for index in range(*indexes):
-            name = b"%b%d" % (self.number, index)
-            for key, value in msgpack.unpackb(self.pages.get(name)):
-                loaded.put(key, value)
-            self.pages.discard(name)
-        return loaded
 
 
 @cython.final
@@ -57,8 +21,7 @@ cdef class RepairTable:
     """`len` is the number of keys."""
 
     def __cinit__(self, LsmFiles lsm not None):
-        self.lsm, self.held = lsm, OrderedDict()
-        self.spilled, self.order, self.pages = ScratchMap(lsm), ScratchMap(lsm), ScratchMap(lsm)
+        self.held, self.spilled, self.order = OrderedDict(), ScratchMap(lsm), ScratchMap(lsm)
 
     def __len__(self):
         return len(self.held) + len(self.spilled)
@@ -81,7 +44,7 @@ cdef class RepairTable:
             self.held.pop(key, None)
             self.oldest = None if key == self.oldest else self.oldest
             return 0
-        size = sum([REPAIR_OBJECT_BYTES + len(key) + (<Repair>each).content_bytes() for each in repairs])
+        size = len(repairs) * (REPAIR_OBJECT_BYTES + len(key))
         self.held[key] = repairs, size
         self.held_bytes += size
         while self.held_bytes > <size_t>REPAIR_TABLE_BYTES:
@@ -102,18 +65,17 @@ cdef class RepairTable:
 
     cdef int _spill(self, bytes key, list repairs) except -1:
         self.next_number += 1
-        number, file = (<object>self.next_number).to_bytes(REPAIR_NUMBER_BYTES, "big"), BytesIO()
-        _RepairPickler(file, self.pages, number).dump(repairs)
-        self.spilled.put(key, number + file.getvalue())
+        number = (<object>self.next_number).to_bytes(REPAIR_NUMBER_BYTES, "big")
+        self.spilled.put(key, number + pickle.dumps(repairs))
         self.order.put(number, key)
         return 0
 
     cdef list _load(self, bytes key, bytes stored):
         number = stored[:REPAIR_NUMBER_BYTES]
-        repairs = _RepairUnpickler(BytesIO(stored[REPAIR_NUMBER_BYTES:]), self.pages, number, self.lsm).load()
+        repairs = pickle.loads(stored[REPAIR_NUMBER_BYTES:])
         self.spilled.discard(key)
         self.order.discard(number)
         if len(self.spilled) == 0:
-            for each in (self.spilled, self.order, self.pages):
+            for each in (self.spilled, self.order):
                 each.clear()
         return repairs

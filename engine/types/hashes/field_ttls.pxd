@@ -26,3 +26,5 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
 cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil
 # The parts that delete the loaded field. The TTL of a number stays until the delete is stable.
 cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil
+# After the part of an increment: the TTL that this store knows the field to have, unless it has said so before.
+cdef int put_field_run(Keyspace keys, Slice field) noexcept nogil

@@ -1,17 +1,24 @@
 """Updates of field TTLs; see field_ttls.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
+from libc.string cimport memset
 
-from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.clock cimport Dot, vector_get
-from everwrite.crdt.ttl.field_ends cimport field_end_origin, is_field_end
-from everwrite.crdt.ttl.field_expiry cimport field_deadline, fields_due, next_indexed, walk_field_index
+from everwrite.crdt.change cimport ELEMENT_WRITE, put_element_reset
+from everwrite.crdt.clock cimport vector_get
+from everwrite.crdt.ttl.field_ends cimport (
+    FIELD_CUT_ORIGIN, FIELD_RUN_FRACTION, field_run_deadline, field_run_origin, is_field_end,
+)
+from everwrite.crdt.ttl.field_expiry cimport (
+    FIELD_PERSISTS, FIELD_TTL_BYTES, field_deadline, fields_due, next_indexed, walk_field_index,
+)
+from everwrite.crdt.ttl.lifetimes cimport timestamp_at
 from everwrite.crdt.state cimport (
-    KIND_FIELD_TTL, KIND_MAP, MAX_KEY, Element, Row, element_live, head_count, rows_insert, show_element,
+    DECIMAL_ROW, KIND_FIELD_TTL, KIND_MAP, MAX_KEY, Element, Row, element_live, head_count, head_find, row_live,
+    rows_find, rows_insert, show_element,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport has_other_writers
+from everwrite.keys.ttl.lifetime_writes cimport shares_lifetimes
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport Slice, empty_slice, slice_of, store_u64
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
@@ -58,14 +65,58 @@ cdef int op_field_deadline(Keyspace keys, Slice key, Slice field, int64_t* deadl
     return <int>deadline_ms[0] if deadline_ms[0] < 0 else status
 
 
+cdef int _put_mark(Keyspace keys, Slice field, uint64_t origin, uint64_t floor, int64_t deadline_ms) noexcept nogil:
+    """A part with a cut, or with a run if there is an expiry time; see field_ends.pxd."""
+    cdef Row mark
+    memset(&mark, 0, sizeof(Row))
+    mark.origin, mark.counter, mark.total = origin, floor, deadline_ms
+    mark.fraction = DECIMAL_ROW | FIELD_RUN_FRACTION if deadline_ms else 0
+    cdef Element marked = Element(NULL, 0, 0, &mark, 1, 1)
+    return put_element_reset(&keys.delta, KIND_MAP, field, &marked)
+
+
+cdef inline int _put_run(Keyspace keys, Slice field, int64_t deadline_ms) noexcept nogil:
+    return _put_mark(keys, field, field_run_origin(keys.own_origin), keys.clock.last, deadline_ms or INT64_MAX)
+
+
+cdef int put_field_run(Keyspace keys, Slice field) noexcept nogil:
+    if keys.expired or head_find(&keys.head, KIND_FIELD_TTL) == NULL or not shares_lifetimes(keys, keys.loaded_key()):
+        return Status.OK
+    cdef int64_t deadline = keys.load_element(KIND_MAP, field)
+    if deadline <= 0 or (deadline := _loaded_deadline(keys, field)) < 0:
+        return <int>deadline
+    cdef const Row* own = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
+    if own != NULL and row_live(own) and field_run_deadline(&keys.element, own) == (deadline or INT64_MAX):
+        return Status.OK
+    return _put_run(keys, field, deadline)
+
+
+cdef int _put_shared_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int64_t current_ms) noexcept nogil:
+    """Give the loaded field a TTL, or none, in a form that merges with concurrent writes."""
+    cdef const Element* element = &keys.element
+    cdef uint8_t value[FIELD_TTL_BYTES]
+    cdef bint has_counted = False
+    cdef size_t i
+    store_u64(value, <uint64_t>(deadline_ms or current_ms))
+    value[8] = 0 if deadline_ms else FIELD_PERSISTS
+    store_u64(&value[9], element.dots[element.size - 1].dot.timestamp if element.size else 0)
+    for i in range(element.row_count):
+        has_counted |= row_live(&element.rows[i]) and element.rows[i].origin >> 16 == keys.own_origin >> 16
+    cdef int status = _put_run(keys, field, deadline_ms) if has_counted else Status.OK
+    status = status or min(keys.load_element(KIND_FIELD_TTL, field), 0)
+    return status or put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE, slice_of(value, FIELD_TTL_BYTES), 0, True)
+
+
 cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadline_ms, int bound=0) noexcept nogil:
     cdef int64_t current = 0
     cdef int status = op_field_deadline(keys, key, field, &current)
     if status <= 0 or (current == 0 and deadline_ms == 0):
         return status
     status = delta_begin(keys)
-    if status == Status.OK:
-        status = put_field_ttl(keys, field, deadline_ms, bound if keys.is_shared(key) else 0)
+    if shares_lifetimes(keys, key):
+        status = status or _put_shared_ttl(keys, field, deadline_ms, current)
+    else:
+        status = status or put_field_ttl(keys, field, deadline_ms, bound if keys.is_shared(key) else 0)
     status = status or delta_end(keys) or _remove_orphans(keys, key)
     return status if status < 0 else 1
 
@@ -83,7 +134,7 @@ cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil:
         own = rows_insert(&element.rows, &element.row_count, &element.row_capacity, keys.own_origin)
         if own == NULL:
             return Status.ERR_MEMORY
-        own.counter = keys.clock.last
+        own.counter, own.is_hidden = keys.clock.last, False
     return <int>min(deadline, 0) or put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
 
 
@@ -143,31 +194,16 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
     return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, written, 0, True)
 
 
-cdef int _load_with_end_mark(Keyspace keys, Slice field) noexcept nogil:
-    """Load a field that has a TTL, and add a row whose reset is the mark of its end. 1, or an error."""
-    cdef Element* element = &keys.element
-    cdef int status = keys.load_element(KIND_FIELD_TTL, field)
-    if status < 0:
-        return status
-    cdef Dot ttl = element.dots[element.size - 1].dot
-    if (status := keys.load_element(KIND_MAP, field)) < 0:
-        return status
-    cdef Row* mark = rows_insert(&element.rows, &element.row_count, &element.row_capacity, field_end_origin(ttl.origin))
-    if mark == NULL:
-        return Status.ERR_MEMORY
-    mark.counter, mark.total = keys.clock.last, <int64_t>ttl.timestamp
-    return 1
-
-
 cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
-    cdef int64_t status = keys.load_element(KIND_MAP, field)
-    if status > 0:
-        status = _loaded_deadline(keys, field)
-    if status > 0 and not is_stable and has_other_writers(keys):
-        status = _load_with_end_mark(keys, field)
-    if status > 0:
+    cdef int64_t deadline = keys.load_element(KIND_MAP, field)
+    if deadline > 0:
+        deadline = _loaded_deadline(keys, field)
+    cdef int status = <int>min(deadline, 0)
+    if deadline > 0:
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
-    return <int>status if status < 0 else put_field_ttl(keys, field, 0)
+        if not is_stable and shares_lifetimes(keys, keys.loaded_key()):
+            status = status or _put_mark(keys, field, FIELD_CUT_ORIGIN, timestamp_at(deadline), 0)
+    return status or put_field_ttl(keys, field, 0)
 
 
 cdef int _has_ended(Keyspace keys, Slice field, bint creates) noexcept nogil:

@@ -4,8 +4,9 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.state cimport KIND_MAP, Element, ElementDot, element_decode
-from everwrite.crdt.ttl.field_expiry cimport put_field_index_key, ttl_deadline
+from everwrite.crdt.ttl.field_expiry cimport FIELD_PERSISTS, FIELD_TTL_BYTES, put_field_index_key, ttl_deadline
 from everwrite.keys.data_type cimport DataType, text_footprint
+from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_slice, load_u64, slice_of
@@ -28,6 +29,9 @@ cdef class FieldTtlPart(DataType):
 
     part_of, traits, value_bytes = KIND_MAP, "conditions ttls indexed large", 8
 
+    cdef bint value_fits(self, Slice value) noexcept nogil:
+        return value.data[8] <= FIELD_PERSISTS if value.size == FIELD_TTL_BYTES else DataType.value_fits(self, value)
+
     cdef bint is_item(self, Slice name) noexcept nogil:
         return False
 
@@ -44,6 +48,9 @@ cdef class FieldTtlPart(DataType):
             if element_decode(&keys.element, buffer_slice(&keys.encoded)) < 0:
                 return Status.ERR_MEMORY
             after = ttl_deadline(&keys.element)
+            # Release 0.6 cannot read a basis.
+            if keys.element.size and keys.element.dots[keys.element.size - 1].value.size == FIELD_TTL_BYTES:
+                keys.lsm.format_version = max(keys.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
         if before and before != after:
             keys.order.earliest_removed |= before == keys.head.field_deadline
             status = put_field_index_key(entry, keys.loaded_key(), before, keys.name)
@@ -59,4 +66,7 @@ cdef class FieldTtlPart(DataType):
 
     cdef bytes restamped_value(self, const ElementDot* write, restamper):
         deadline = restamper.deadline(write.dot.timestamp, load_u64(write.value.data))
-        return deadline.to_bytes(8, "little", signed=deadline < 0) + slice_bytes(write.value)[8:]
+        rest = slice_bytes(write.value)[8:]
+        if write.value.size == FIELD_TTL_BYTES:
+            rest = rest[:1] + restamper.timestamp(0, load_u64(write.value.data + 9)).to_bytes(8, "little")
+        return deadline.to_bytes(8, "little", signed=deadline < 0) + rest

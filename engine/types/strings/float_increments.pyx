@@ -18,7 +18,7 @@ from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_floor_anew,
     put_removals,
 )
-from everwrite.types.hashes.field_ttls cimport begin_fields, put_field_ttl
+from everwrite.types.hashes.field_ttls cimport begin_fields, put_field_run, put_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.strings.strings cimport op_get, op_set, set_register
 from everwrite.util.coding cimport Slice, empty_slice, put_u8, slice_of
@@ -165,6 +165,7 @@ cdef int op_map_increment_float(
     status = delta_begin_total(keys, total.anew)
     status = status or put_removals(keys, KIND_MAP)
     status = status or put_element_total(keys, KIND_MAP, field, total.whole, total.anew, 0, total.fraction)
+    status = status or put_field_run(keys, field)
     return status if status < 0 else delta_end(keys)
 
 

@@ -24,8 +24,6 @@ _RUN: Final = Native("key_commands")
 _SORT: Final = "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC|DESC] [ALPHA]"
 _CREATES: Final = merges.IF_ABSENT.but("REPLACE", merges.REPLACES)
 _MOVES_KEY: Final = Merge(Outcome.RACE, "Deletes the source and replaces the target; two regions can both do so.")
-_SHORTENS: Final = merges.Merge(merges.Outcome.RACE, "The longer of two shortened TTLs wins.").at(merges.Order.LOCAL)
-_EXPIRE: Final = merges.LONGEST_TTL.but("GT", merges.GREATEST).but("LT", _SHORTENS)
 
 
 def _rename_events(command: Executed) -> list[Event]:
@@ -65,15 +63,16 @@ ROWS: tuple[Row, ...] = (
     Row("del", -2, "write serial", "@keyspace", "1.0.0", "Delete keys", syntax="key...",
         keys=(key_range(1, -1, 1, "RM delete"),), run=_RUN, split="sum", merge=merges.DELETES, event=deletion_events),
     Row("expire", -3, "write fast serial", "@keyspace", "1.0.0", "Let a key expire in seconds",
-        syntax="key seconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE, event=expiry_events),
+        syntax="key seconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=merges.EXPIRES,
+        event=expiry_events),
     Row("pexpire", -3, "write fast serial", "@keyspace", "2.6.0", "Let a key expire in ms",
-        syntax="key milliseconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE,
+        syntax="key milliseconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=merges.EXPIRES,
         event=expiry_events),
     Row("expireat", -3, "write fast serial", "@keyspace", "1.2.0", "Let a key expire at a Unix time in seconds",
-        syntax="key unix-seconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE,
+        syntax="key unix-seconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=merges.EXPIRES,
         event=expiry_events),
     Row("pexpireat", -3, "write fast serial", "@keyspace", "2.6.0", "Let a key expire at a Unix time in ms",
-        syntax="key unix-milliseconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE,
+        syntax="key unix-milliseconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=merges.EXPIRES,
         event=expiry_events),
     Row("persist", 2, "write fast serial quiet_at_zero", "@keyspace", "2.2.0", "Take the expiry off a key",
         syntax="key", keys=(key(1, "RW update"),), run=_RUN, merge=merges.LONGEST_TTL),

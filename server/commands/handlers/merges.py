@@ -86,6 +86,9 @@ REPLACES: Final = Merge(
     "The newest replacement wins; the conflict journal keeps the loser. Other concurrent local writes survive.",
 )
 LONGEST_TTL: Final = Merge(Outcome.ORDERED, "The longest TTL wins.")
+EXPIRES: Final = LONGEST_TTL.but("GT", GREATEST).but(
+    "LT", Merge(Outcome.RACE, "The longer of two shortened TTLs wins.").at(Order.LOCAL)
+)
 FIELDS: Final = Merge(Outcome.ORDERED, "Writes to different fields all survive; for one field the last writer wins.")
 SCORES: Final = Merge(
     Outcome.ORDERED,

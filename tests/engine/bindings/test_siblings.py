@@ -340,8 +340,16 @@ def test_siblings_are_where_other_values_are() -> None:
         one.get_many([b"plain", KEY])
 
 
+def unfinalized() -> list[Database]:
+    """Two stores whose expiry removes what it would otherwise hide."""
+    made = stores(policies={})
+    for store in made:
+        store.enable_lifetime_records(False)
+    return made
+
+
 def test_a_deadline_that_was_taken_away_elsewhere_is_a_conflict() -> None:
-    one, two = stores(policies={})
+    one, two = unfinalized()
     one.put(b"k", b"v", ttl=1)
     exchange(one, two)
     two.persist(b"k")
@@ -356,7 +364,7 @@ def test_a_deadline_that_was_taken_away_elsewhere_is_a_conflict() -> None:
 
 @pytest.mark.parametrize("base", [b"", b"10"])
 def test_a_counter_that_goes_at_such_a_deadline_is_noted_with_its_sum(base: bytes) -> None:
-    one, two = stores(policies={})
+    one, two = unfinalized()
     if base:
         one.put(b"k", base)
     one.counter(b"k").increment(5)

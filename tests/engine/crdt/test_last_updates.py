@@ -3,6 +3,7 @@
 import pytest
 
 from everwrite.bindings.explain import forgotten_updates, last_writes
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from tests.support.stores import collect_garbage, exchange, open_store
 
 KEY = b"key"
@@ -28,7 +29,7 @@ def forgotten_after(timestamp, stores):
 
 def expire(db):
     db.set_time(NOW_MS + 20_000)
-    db.reap_expired()
+    db.reap_expired(bound=ExpiryBound(db.now_ms(), db.applied))
 
 
 @pytest.mark.parametrize(

@@ -144,7 +144,7 @@ class History:
             case 2:
                 db.reap_expired()
             case 3:
-                db.repair_expiry(wait=False)
+                db.repair_expiry()
             case 4 if db.kind(KEY) == "none":
                 db.map(KEY).increment(b"field")
             case _:
@@ -186,7 +186,7 @@ class History:
         for _ in range(3):
             exchange(*self.stores)
             for store in self.stores:
-                store.repair_expiry(wait=False)
+                store.repair_expiry()
         for at, model in enumerate(self.models):
             for other in self.models:
                 model.join(other)

@@ -259,8 +259,12 @@ def test_whatever_is_taken_reaches_other_stores(kind: str, content: list[tuple[b
 
 
 @pytest.mark.parametrize("kind", WRITERS)
-def test_what_goes_at_a_deadline_that_was_taken_away_elsewhere_comes_back(kind: str) -> None:
+@pytest.mark.parametrize("anew", [False, True])
+def test_what_goes_at_a_deadline_that_was_taken_away_elsewhere_comes_back(kind: str, anew: bool) -> None:
+    """Until the upgrade is finalized, an expiry removes what it would otherwise hide."""
     one, two = stores_in_order(2)
+    for store in (one, two):
+        store.enable_lifetime_records(False)
     WRITERS[kind](one)
     before = shown(one, kind)
     one.expire(KEY, 1)
@@ -268,7 +272,10 @@ def test_what_goes_at_a_deadline_that_was_taken_away_elsewhere_comes_back(kind: 
     assert two.persist(KEY)
     for store in (one, two):
         store.set_time(NOW_MS + 2000)
-    assert one.reap_expired(10) > 0
+    if anew:
+        WRITERS["flag" if kind == "set" else "set"](one)
+    else:
+        assert one.reap_expired(10) > 0
     exchange(one, two)
     assert take_notes(one)[0] == []
     (note,) = take_notes(two)[0]

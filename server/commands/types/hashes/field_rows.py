@@ -5,7 +5,6 @@ from typing import Final
 
 from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.events import EXPIRY_OPTIONS, Event, Executed
-from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import TTL_OPTIONS, Native, Row, key
 from everwrite.server.commands.resp.arguments import word
 from everwrite.server.commands.resp.resp import reply_elements
@@ -13,8 +12,6 @@ from everwrite.server.commands.resp.resp import reply_elements
 _RUN: Final = Native("field_commands")
 _READS: Final = (key(1, "RO access"),)
 _UPDATES: Final = (key(1, "RW update"),)
-_FIELD_TTL: Final = Merge(Outcome.ORDERED, "The newest TTL wins, unless a newer HSET of the field has cleared it.")
-_HEXPIRE: Final = _FIELD_TTL.but("GT", merges.GREATEST).but("LT", merges.LEAST)
 
 
 def _expire_fields_events(command: Executed) -> list[Event]:
@@ -46,24 +43,24 @@ ROWS: tuple[Row, ...] = (
     Row("hincrbyfloat", 4, "write denyoom fast", "@hash", "2.6.0", "Add a float to a counter in a hash",
         syntax="key field amount", keys=(key(1, "RW access update"),), run=_RUN, merge=merges.FLOATS_ADD),
     Row("hexpire", -6, "write denyoom fast atomic", "@hash", "7.4.0", "Set the TTL of fields in seconds",
-        syntax="key seconds [NX|XX|GT|LT] (FIELDS numfields field...)", keys=_UPDATES, run=_RUN, merge=_HEXPIRE,
-        event=_expire_fields_events),
+        syntax="key seconds [NX|XX|GT|LT] (FIELDS numfields field...)", keys=_UPDATES, run=_RUN,
+        merge=merges.EXPIRES, event=_expire_fields_events),
     Row("hpexpire", -6, "write denyoom fast atomic", "@hash", "7.4.0", "Set the TTL of fields in milliseconds",
-        syntax="key milliseconds [NX|XX|GT|LT] (FIELDS numfields field...)", keys=_UPDATES, run=_RUN, merge=_HEXPIRE,
-        event=_expire_fields_events),
+        syntax="key milliseconds [NX|XX|GT|LT] (FIELDS numfields field...)", keys=_UPDATES, run=_RUN,
+        merge=merges.EXPIRES, event=_expire_fields_events),
     Row("hexpireat", -6, "write denyoom fast atomic", "@hash", "7.4.0", "Set the expiry time of fields in Unix seconds",
-        syntax="key unix-seconds [NX|XX|GT|LT] (FIELDS numfields field...)", keys=_UPDATES, run=_RUN, merge=_HEXPIRE,
-        event=_expire_fields_events),
+        syntax="key unix-seconds [NX|XX|GT|LT] (FIELDS numfields field...)", keys=_UPDATES, run=_RUN,
+        merge=merges.EXPIRES, event=_expire_fields_events),
     Row("hpexpireat", -6, "write denyoom fast atomic", "@hash", "7.4.0",
         "Set the expiry time of fields in Unix milliseconds",
         syntax="key unix-milliseconds [NX|XX|GT|LT] (FIELDS numfields field...)", keys=_UPDATES, run=_RUN,
-        merge=_HEXPIRE, event=_expire_fields_events),
+        merge=merges.EXPIRES, event=_expire_fields_events),
     Row("hpersist", -5, "write fast atomic", "@hash", "7.4.0", "Remove the TTL of fields",
         syntax="key (FIELDS numfields field...)", keys=_UPDATES, run=_RUN,
-        merge=Merge(Outcome.COMMUTES, "Removes the TTLs that it has seen; one that was set concurrently applies.")),
+        merge=merges.LONGEST_TTL),
     Row("hgetex", -5, "write fast atomic", "@hash", "8.0.0", "Get fields and change their TTL",
         syntax=f"key [{TTL_OPTIONS}|PERSIST] (FIELDS numfields field...)", keys=(key(1, "RW access update"),), run=_RUN,
-        merge=_FIELD_TTL, event=_change_fields_events),
+        merge=merges.LONGEST_TTL, event=_change_fields_events),
     Row("hsetex", -6, "write denyoom fast atomic", "@hash", "8.0.0", "Set fields with a TTL or a condition",
         syntax=f"key [NX|XX] [FNX|FXX] [{TTL_OPTIONS}|KEEPTTL] (FIELDS numfields (field value)...)", keys=_UPDATES,
         run=_RUN, merge=merges.FIELDS.but("NX FNX", merges.IF_ABSENT).but("XX FXX", merges.IF_PRESENT),

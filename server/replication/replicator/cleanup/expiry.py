@@ -113,7 +113,7 @@ class Expiry:
         uncounted = self._delay_ms >= _OVERDUE_MS and count_expired(database, limit, self._count_scan)[2]
         folded = fold_idle_bitmaps(database) > 0
         self.uncommitted |= folded
-        return repairs + removed + limit * (scanning or uncounted or folded or database.expiry_conflicts.has_more)
+        return repairs + removed + limit * (scanning or uncounted or folded)
 
     def _reap_unseen(self, database: Database, unseen: Unseen, limit: int, until_ms: float) -> int:
         bound = unseen.bound._replace(before_ms=int(min(unseen.bound.before_ms, until_ms)))

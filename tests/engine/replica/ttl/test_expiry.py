@@ -12,7 +12,7 @@ from everwrite.crdt.stability import encode_report
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
 from everwrite.reconcile import Initiator, Responder
 from tests.support import eventually, native
-from tests.support.stores import exchange, open_store, stream_changes
+from tests.support.stores import collect_garbage, exchange, open_store, stream_changes
 
 KEY = b"k"
 NOW_MS = 1_800_000_000_000
@@ -134,6 +134,18 @@ def test_a_write_to_the_expired_key_does_not_destroy_what_was_extended(update, r
 
 @every_type
 @every_path
+def test_removal_without_waiting_does_not_destroy_what_was_extended(update, read, meet):
+    a, b = with_ttl(update)
+    b.expire(KEY, 1000)
+    at(20, a, b)
+    assert a.reap_expired()
+    meet(a, b)
+    assert read(a) == read(b) == alone(update, read, 1)
+    assert a.ttl(KEY) == b.ttl(KEY) == 985
+
+
+@every_type
+@every_path
 def test_an_update_of_the_old_lifetime_is_not_part_of_the_new_one(update, read, meet):
     a, b = with_ttl(update)
     update(a, 0)
@@ -147,7 +159,7 @@ def test_an_update_of_the_old_lifetime_is_not_part_of_the_new_one(update, read, 
 
 @every_type
 @every_path
-def test_two_replicas_that_start_a_new_lifetime_keep_both_writes_and_the_ttl(update, read, meet):
+def test_two_replicas_that_start_a_new_lifetime_keep_both_writes_each_with_its_ttl(update, read, meet):
     a, b = with_ttl(update)
     update(b, 2)
     at(20, a, b)
@@ -158,7 +170,10 @@ def test_two_replicas_that_start_a_new_lifetime_keep_both_writes_and_the_ttl(upd
     meet(a, b)
     assert a.digest() == b.digest()
     assert read(a) == alone(update, read, 4, 8)
-    assert a.ttl(KEY) == 9
+    at(30, a, b)
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert read(a) == read(b) == alone(update, read, 8)
 
 
 @every_type
@@ -196,6 +211,17 @@ def test_a_later_set_or_delete_wins_over_the_extension(replace, writes_first):
     assert a.get(KEY) == b.get(KEY) == expected
 
 
+def test_a_renewal_keeps_newer_fields():
+    a, b = with_ttl(lambda db, _: db.map(KEY).update({b"user": b"old", b"theme": b"dark"}))
+    a.persist(KEY)
+    at(20, a, b)
+    b.map(KEY)[b"seen"] = b"1"
+    exchange_one_way(b, a)
+    b.map(KEY)[b"user"] = b"new"
+    exchange_one_way(b, a)
+    assert dict(a.map(KEY)) == {b"user": b"new", b"theme": b"dark", b"seen": b"1"}
+
+
 def exchange_one_way(sender, receiver):
     for batch in sender.changes(receiver.applied):
         receiver.apply(batch)
@@ -216,10 +242,8 @@ def test_two_replicas_that_extend_a_counter_restore_it_once():
     assert [db.counter(KEY).value for db in (a, b, c)] == [101] * 3
 
 
-@pytest.mark.parametrize(("kind", "kept"), [("set", (1, 2, 4, 8)), ("counter", (1, 4, 8))])
-def test_a_renewal_holds_against_every_replica_that_starts_anew(kind, kept):
-    """A replica that counts anew resets its own share."""
-    update, read = TYPES[kind]
+@every_type
+def test_a_renewal_holds_against_every_replica_that_starts_anew(update, read):
     a, b, c = replicas(3)
     update(a, 1)
     a.expire(KEY, 10)
@@ -234,7 +258,7 @@ def test_a_renewal_holds_against_every_replica_that_starts_anew(kind, kept):
         exchange_one_way(writer, a)
     for _ in range(3):
         exchange(a, b, c)
-    assert [read(db) for db in (a, b, c)] == [alone(update, read, *kept)] * 3
+    assert [read(db) for db in (a, b, c)] == [alone(update, read, 1, 2, 4, 8)] * 3
 
 
 @pytest.mark.parametrize("others", [0, pytest.param(10_001, marks=pytest.mark.slow)])

@@ -11,7 +11,6 @@ from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
 from everwrite.storage import manifest
 from tests.support import native
-from tests.support.compiled import patch_compiled
 from tests.support.small_parts import use_small_parts
 from tests.support.stores import (
     collect_garbage,
@@ -32,9 +31,9 @@ def at(seconds, *stores):
         db.set_time(NOW_MS + int(seconds * 1000))
 
 
-def sharing(count, members=(b"old",), keys=(KEY,)):
+def sharing(count, members=(b"old",), keys=(KEY,), **options):
     """Stores with sets that expire at second 10."""
-    stores = [open_store(number, now_ms=NOW_MS) for number in range(1, count + 1)]
+    stores = [open_store(number, now_ms=NOW_MS, **options) for number in range(1, count + 1)]
     for key in keys:
         stores[0].set(key).add(*members)
         stores[0].expire(key, 10)
@@ -58,7 +57,6 @@ def test_an_extension_restores_what_the_key_held_at_its_end(deliver):
     at(20, a, b)
     b.set(KEY).add(b"new")
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert set(a.set(KEY)) == {b"stays", b"added", b"new"}
     assert replayed(a).digest() == a.digest()
 
@@ -79,7 +77,6 @@ def test_an_extension_restores_the_other_replicas_writes_to_a_key_of_any_size(de
     at(20, a, b)
     b.map(KEY)[b"new"] = b"1"
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert dict(a.map(KEY)) == fields | {b"0": b"changed", b"1": b"6", b"2": b"111", b"added": b"1", b"new": b"1"}
 
 
@@ -99,7 +96,6 @@ def test_expired_increments_of_any_number_of_fields_are_removed(deliver, count):
     for name in names:
         b.map(KEY).increment(name, 100)
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert dict(a.map(KEY)) == dict.fromkeys(names, b"100") | {b"extended": b"11"}
 
 
@@ -122,7 +118,6 @@ def test_increments_end_with_any_number_of_fields_whose_ttl_they_never_had(deliv
         b.map(KEY).increment(name, 100)
     b.map(KEY)[b"0"] = b"overwritten"
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert dict(a.map(KEY)) == dict.fromkeys(names, b"100") | {b"0": b"overwritten"}
     assert a.verify().ok
 
@@ -137,7 +132,6 @@ def test_a_state_that_is_joined_in_steps_ends_fields_too(monkeypatch):
     for batch in b.resync_batches(a.applied):
         while (joining := a.apply_batch(batch)) is not None:
             steps += joining.step()
-    a.repair_expiry(wait=False)
     assert (dict(a.map(KEY)), steps > 0) == (dict.fromkeys(names, b"100"), True)
 
 
@@ -166,7 +160,6 @@ def test_an_extension_restores_the_other_replicas_field_ttls_in_a_large_hash(del
     at(20, a, b)
     b.map(KEY)[b"new"] = b"1"
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert set(a.map(KEY)) - set(fields) == {b"lasting", b"fleeting", b"new"}
     at(200, a)
     assert set(a.map(KEY)) - set(fields) == {b"lasting", b"new"}
@@ -186,7 +179,6 @@ def test_an_increment_of_an_overwritten_field_outlives_many_ends_of_others(deliv
     for name in ended:
         b.map(KEY).increment(name, 1)
     deliver(b, a)
-    a.repair_expiry(wait=False)
     assert a.map(KEY)[b"overwritten"] == b"110"
 
 
@@ -271,7 +263,6 @@ def test_the_feed_and_a_backup_show_no_ended_content(tmp_path):
         assert restored.verify().ok
         assert set(restored.set(KEY)) == {b"new"}
         resync(restored, a)
-    a.repair_expiry(wait=False)
     assert set(a.set(KEY)) == {b"old", b"added", b"new"}
 
 
@@ -332,29 +323,3 @@ def test_a_store_that_has_only_received_a_record_is_closed_as_newer(tmp_path):
         resync(sender, db)
     path = tmp_path / "tables" / "manifest"
     assert manifest.decode(path.read_bytes(), str(path)).version == 5
-
-
-@pytest.mark.slow
-def test_pending_repairs_of_many_keys_take_bounded_memory(monkeypatch):
-    limit = 64 << 10
-    patch_compiled(monkeypatch, "everwrite.replica.ttl.repair_table.REPAIR_TABLE_BYTES", limit)
-    keys, fields = [b"%d" % number for number in range(600)], [b"%0200d" % number for number in range(5)]
-    a, b = sharing(2, keys=())
-    for key in keys:
-        for name in fields:
-            a.map(key).increment(name, 1)
-            native.field_expire_at(a, key, name, NOW_MS + 10_000)
-    exchange(a, b)
-    for key in keys:
-        for name in fields:
-            a.map(key).increment(name, 10)
-    at(20, a, b)
-    for key in keys:
-        for name in fields:
-            b.map(key).increment(name, 100)
-    send_changes(b, a)
-    assert len(a.expiry_conflicts) >= len(keys)
-    assert a.expiry_conflicts.memory_bytes <= 2 * limit
-    while a.repair_expiry(50, wait=False):
-        assert a.expiry_conflicts.memory_bytes <= 2 * limit
-    assert [dict(a.map(key)) for key in keys] == [dict.fromkeys(fields, b"100")] * len(keys)

@@ -84,8 +84,8 @@ def test_a_key_that_is_written_after_the_delete_does_not_expire(replicas):
     send_changes(deleter, third)
     with open_store(9, now_ms=NOW_MS) as stale:
         join_state(third, stale, KEY)
-        at(60_000, survivor, deleter, third, stale)
         deleter.set(KEY).add(b"new")
+        at(60_000, survivor, deleter, third, stale)
         collect_garbage(survivor, deleter, third)
         assert [set(db.set(KEY)) for db in (survivor, deleter, third)] == [{b"new"}] * 3
         for db in (survivor, deleter, third):
@@ -160,7 +160,7 @@ def run_limiters(stores, draw, update, keys):
     """Random requests and deletes. Each store's own updates travel separately, as those of a node do."""
     elapsed_ms, members = 0, [db.store_id for db in stores]
     for _ in range(draw.randrange(10, 40)):
-        action = draw.choices(("requests", "wait", "repair", "collect", "stream"), (10, 2, 1, 2, 8))[0]
+        action = draw.choices(("requests", "wait", "idle", "collect", "stream"), (10, 2, 1, 2, 8))[0]
         elapsed_ms += 600 if action == "wait" else 10
         at(elapsed_ms, *stores)
         for key in keys if action == "requests" else ():
@@ -172,9 +172,7 @@ def run_limiters(stores, draw, update, keys):
             else:
                 join_state(db, other, key)
         db, other = draw.sample(stores, 2)
-        if action == "repair":
-            db.repair_expiry(1 << 30, wait=False)
-        elif action == "collect":
+        if action == "collect":
             db.collect(members)
             db.compact_all(keep_log=True)
         elif action == "stream":
@@ -187,7 +185,7 @@ def run_limiters(stores, draw, update, keys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 4])
-@pytest.mark.parametrize("update", [UPDATES["counter"], UPDATES["hash"]], ids=["counter", "hash"])
+@pytest.mark.parametrize("update", UPDATES.values(), ids=UPDATES)
 def test_a_rate_limiter_never_loses_its_ttl(replicas, count, update):
     keys = [b"%d" % number for number in range(200)]
     for seed in seed_range(sized(2, 20)):

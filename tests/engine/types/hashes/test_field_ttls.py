@@ -96,7 +96,7 @@ def test_another_type_can_replace_a_map_whose_fields_have_expired(pair):
 
 
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
-def test_the_newest_of_concurrent_ttls_and_writes_decides(pair, first, second):
+def test_the_longest_of_concurrent_ttls_applies_to_the_value_that_it_saw(pair, first, second):
     older, newer = pair[first], pair[second]
     expire(older, b"n", 100)
     expire(older, b"a", 100)
@@ -104,7 +104,7 @@ def test_the_newest_of_concurrent_ttls_and_writes_decides(pair, first, second):
     expire(newer, b"n", 50)
     newer.map(KEY)[b"a"] = b"y"
     at(6, older)
-    assert merged(*pair) == {b"a": (b"y", None), b"n": (b"1", 50)}
+    assert merged(*pair) == {b"a": (b"y", None), b"n": (b"1", 100)}
     at(200, *pair)
     collect(*pair)
     assert merged(*pair) == {b"a": (b"y", None)}
@@ -117,17 +117,17 @@ def test_a_ttl_neither_undoes_a_concurrent_write_nor_revives_a_deleted_field(pai
     at(6, a, b)
     expire(b, b"a", 50)
     expire(b, b"n", 50)
-    assert merged(a, b) == {b"a": (b"y", 50)}
+    assert merged(a, b) == {b"a": (b"y", None)}
     a.map(KEY).increment(b"n", 7)
     assert merged(a, b)[b"n"] == (b"7", None)
 
 
-def test_a_ttl_that_was_set_concurrently_survives_its_removal(pair):
+def test_the_removal_of_a_ttl_beats_a_concurrent_one(pair):
     a, b = pair
     expire(a, b"a", 0)
     expire(a, b"n", 0)
     expire(b, b"n", 50)
-    assert merged(a, b) == {b"a": (b"x", None), b"n": (b"1", 50)}
+    assert merged(a, b) == {b"a": (b"x", None), b"n": (b"1", None)}
 
 
 def test_collection_waits_for_an_extension_made_elsewhere(pair):

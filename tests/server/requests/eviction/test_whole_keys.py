@@ -304,6 +304,6 @@ def test_a_longer_ttl_restores_a_list_that_has_expired_since_its_last_eviction(t
     if by_state:
         join_state(east.store, west.store, b"list")
     exchange(east.store, west.store)
-    west.store.repair_expiry(100, wait=False)
+    west.store.repair_expiry(100)
     settle(*three)
     assert [sorted(region("lrange", "list", 0, -1)) for region in three] == [[b"1", b"2", b"3"]] * 3

@@ -33,14 +33,14 @@ CASES = {
         f"hexpireat k {FAR + 1} fields 1 f",
         f"hexpireat k {FAR} fields 1 f",
         "hexpiretime k fields 1 f",
-        [FAR],
+        [FAR + 1],
     ),
     "hpersist": (
         "hset k f 1 / hexpire k 100 fields 1 f",
         f"hexpireat k {FAR} fields 1 f",
         "hpersist k fields 1 f",
         "hexpiretime k fields 1 f",
-        [FAR],
+        [-1],
     ),
 }
 

@@ -75,6 +75,26 @@ def test_a_log_that_is_fused_into_one_group_gives_the_same(tmp_path, count, meet
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("kind", ["set", "large set"])
+@pytest.mark.parametrize("way", [log, states])
+def test_a_member_that_its_region_still_shows_stays_as_long_as_the_set(tmp_path, way, kind):
+    """The other region has not seen it, so only a TTL of the key that it was added to can remove it."""
+    draw = Random(0)
+    histories = [random_history(draw, 2, kind) for _ in range(sized(1000, 20_000))]
+    with new_world(tmp_path, 2, "lww") as world:
+        results = world.run(histories, LAST_MEETING, way)
+    lost = []
+    for number, apart in enumerate(world.shown_apart, 1):
+        member = b"$2\r\ny%d\r\n" % number
+        for each, before, (after, *_) in zip(histories, apart, results, strict=True):
+            own = [step.operation for step in each.steps if step and step.region == number - 1]
+            may_expire = "5000" in (str(each) if each.setup else " ".join(own))  # a short TTL
+            if member in before and after.startswith(b"+set") and member not in after and not may_expire:
+                lost.append(str(each))
+    assert lost == []
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [log, states, anti_entropy])
 def test_regions_that_meet_after_every_step_act_as_one(tmp_path, way):
     """Nothing is concurrent and nothing becomes stable, so no rule for conflicts may apply."""
@@ -130,8 +150,8 @@ THREE_REGIONS = [
         "sadd k x; 0:B(del k / sadd k b / pexpire k 15000) 2:A(pexpire k 1000000) 4:B(sadd k new)",
         b"*1\r\n$3\r\nnew\r\n:-1",
     ),
-    # The first write after a delete does not remove the TTL that another region has set since.
-    ("counter", "incr k; 0:A(del k) 1:B(del k / set k 20 / pexpire k 1000000) 2:A(incr k)", b"21\r\n:948900"),
+    # The first write after a delete creates a key without a TTL, which outlasts the other region's.
+    ("counter", "incr k; 0:A(del k) 1:B(del k / set k 20 / pexpire k 1000000) 2:A(incr k)", b"21\r\n:-1"),
     # The TTL of the refill is longer than that of the NX.
     (
         "set",

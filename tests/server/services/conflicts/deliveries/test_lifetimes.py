@@ -60,7 +60,8 @@ def modelled(history, regions, meetings, world):
             replicas[first].updates |= replicas[second].updates
             replicas[second].updates |= replicas[first].updates
         run(step, world.sent_ms[at + 1])
-    views = [(View(set().union(*(each.updates for each in replicas)), now_ms), now_ms) for now_ms in world.read_ms]
+    merged = set().union(*(each.updates for each in replicas))
+    views = [(View(merged, now_ms).collect(), now_ms) for now_ms in world.read_ms]
     return [(view.value(), view.deadline - now_ms if view.shown else None) for view, now_ms in views]
 
 

@@ -58,7 +58,12 @@ class World:
         for wait_ms in (0, *TTLS_MS[1:]):
             self._set_time(self._now_ms + wait_ms)
             self.read_ms.append(self._now_ms)
+            before = run_cases(self.regions[0], reads)
+            self._reap()
             shown.append(run_cases(self.regions[0], reads))
+            for each, old, new in zip(histories, before, shown[-1], strict=True):
+                # Only a key without a TTL can lose an expired creation, whose fields may have covered the other's.
+                assert old == new or b":-1\r\n" in (old + new if "field ttls" in each.type else old), str(each)
             if not wait_ms:
                 self._collect()
                 assert run_cases(self.regions[0], reads) == shown[0]
@@ -81,7 +86,6 @@ class World:
     def by_resync(self, sender: Database, receiver: Database) -> None:
         """Send the states of the keys that have changed."""
         self._set_time(self._now_ms + 1)
-        sender.repair_expiry(1 << 30, wait=False)
         for batch in sender.resync_batches(receiver.applied):
             receiver.apply(batch)
 
@@ -93,13 +97,18 @@ class World:
         while message is not None:
             message = asking.receive(answering.receive(message))
 
+    def _reap(self) -> None:
+        """Remove what has expired. A key's hidden writes go first, and then those of an outlasted creation."""
+        first, *others = (region.store for region in self.regions)
+        assert first.verify().ok, first.verify()
+        while first.reap_expired(1 << 30, bound=ExpiryBound(self._now_ms, first.applied), defer_foreign=False):
+            pass
+        for other in others:
+            send_changes(first, other)
+
     def _collect(self) -> None:
-        """Remove the garbage, in the first region also by compaction. It must not change what anybody shows."""
+        """Compact the first region. It must not change what anybody shows."""
         stores = [region.store for region in self.regions]
-        assert stores[0].verify().ok, stores[0].verify()
-        stores[0].reap_expired(1 << 30, bound=ExpiryBound(self._now_ms, stores[0].applied))
-        for other in stores[1:]:
-            send_changes(stores[0], other)
         stores[0].raise_horizon(stores[0].applied)
         stores[0].compact()
         assert stores[0].verify().ok, stores[0].verify()
