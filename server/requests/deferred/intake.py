@@ -41,7 +41,7 @@ __all__ = ["Intake", "Result"]
 
 logger = logging.getLogger("everwrite.sessions")
 
-# Of the time that another node gives, the part to use: an error has to reach it in time.
+# The fraction of another node's timeout that this node may use, so that an error still reaches it in time.
 WAITED_PART: Final = 0.9
 
 
@@ -124,7 +124,7 @@ class Intake:
     # -- Redis
 
     def __call__(self, client: Client, args: list[bytes], level: Level | None = None, /, *, within_ms: int = 0) -> None:
-        """Begin a command of a connection, at its level or another one; it is owed the reply from now on."""
+        """Start a client's command, at `level` if given. The client gets its reply later, by `Frontend.reply`."""
         deadline = trio.current_time() + client.take_patience(self._timeout_seconds)
         if not args:
             self._start(client, [], partial(self._tell_ages, client.protocol, within_ms), deadline)

@@ -154,7 +154,7 @@ class _AboutKey(Protocol):
 
 
 class RegionCalls[Asked: _AboutKey, Told]:
-    """See the module. `kind` is that of the `Forward`, `asked` and `told` are the types that it carries.
+    """Sends one request to several regions. `kind` is that of the `Forward`, `asked` and `told` are its types.
 
     `serves` tells whether this node answers for a key. `carry_out` does here what is asked; `learn` takes what another
     region has told, and may raise what makes it no answer. One more node of a region is asked when the first one takes

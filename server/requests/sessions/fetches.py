@@ -1,7 +1,7 @@
-"""What sessions have seen and the logs don't bring soon: fetched of single keys, from a node that has it.
+"""Fetches single keys that a session has seen, when the logs do not bring them soon.
 
-Whoever wrote it is asked first, and who is known to have its log as far; then more, less and less often: these, too,
-have a log to follow. Reads that wait for the same share one fetch.
+This node first asks the writer, and the nodes that are known to have its log that far. It then asks further nodes at
+growing intervals, since those may lag too. Reads that wait for the same writes share one fetch.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class _Waves:
 
 
 class Fetches:
-    """See the module. `regions` gives the other ones with their nodes that can be reached.
+    """Fetches keys for sessions. `regions` gives the reachable nodes of other regions.
 
     `holders`: the nodes that are known to have any of these positions, who has most first. `timeout_seconds`: how long
     one that is asked may take. `check_owned` is that of `FenceGuard`, `allows` that of `Residency`, and `bars` that

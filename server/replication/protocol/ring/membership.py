@@ -75,7 +75,7 @@ class RingSetup:
 
 
 class Membership:
-    """See the module. `emit` takes effects, and `links` are those of the replication machine, by connection."""
+    """The rings that this node knows. `emit` takes effects, and `links` are the node's connections by number."""
 
     def __init__(
         self,
