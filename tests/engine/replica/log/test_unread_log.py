@@ -54,6 +54,7 @@ def test_a_new_peer_gets_states_and_then_the_log(reopen, meet):
         assert peer.stats()["applied_changes"] == applied + 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", ["restore", "copy"])
 def test_a_copy_keeps_a_short_log_until_it_syncs_and_then_catches_up(tmp_path, seed):
     options = {"background": False, "log_keep_bytes": "auto"}
