@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
-__all__ = ["KeyGroup", "group_keys", "masked"]
+__all__ = ["KeyGroup", "group_keys", "has_token", "masked"]
 
 MASK: Final = "*"
 _WORD_LETTERS_MAX: Final = 20
@@ -19,9 +19,12 @@ _RARE_WORDS_MAX: Final = 16
 _TOKENS_PER_WORD: Final = 500
 _CHANCE_LETTERS_MAX: Final = 3
 _MERGED_WORDS_MAX: Final = 12
+# Random letters often read like a word, so a last word of this length is masked unless two names have it.
+_SECRET_LETTERS_MIN: Final = 8
 _SEGMENT: Final = re.compile(r"[^:|{}]+")
 _TOKEN: Final = re.compile(r"[^\W_]+|\*")
 _WORD: Final = re.compile(r"(?:[A-Z]+|[a-z]*(?:[A-Z][a-z]{2,})*)\d?(?<!^\d)|[^\W\d_a-zA-Z]+")
+_LAST_WORD: Final = re.compile(rf"(?:[a-z]{{{_SECRET_LETTERS_MIN},}}|[A-Z]{{{_SECRET_LETTERS_MIN},}})\d?}}?")
 _UNPRONOUNCEABLE: Final = re.compile(r"(?i)[b-df-hj-np-tv-xz]{5}")
 
 
@@ -47,7 +50,7 @@ def group_keys(keys: Iterable[tuple[int | None, str]], others: Iterable[str] = (
 
     Names are decoded with "backslashreplace".
     """
-    found = [(database, name, masked(name)) for database, name in keys]
+    found = [(database, name, _SEGMENT.sub(_masked_segment, name)) for database, name in keys]
     patterns = _without_rare_words(Counter(pattern for *_, pattern in found))
     groups = defaultdict[tuple[int | None, str], list[str]](list)
     for database, name, pattern in found:
@@ -58,16 +61,26 @@ def group_keys(keys: Iterable[tuple[int | None, str]], others: Iterable[str] = (
 
 
 def masked(name: str) -> str:
-    """A name in which each segment ends in `MASK` from its first part that is no word, such as a number or a token."""
-    return _SEGMENT.sub(_masked_segment, name)
+    """The pattern of a name of which no others are known."""
+    return group_keys([(0, name)])[0].pattern
+
+
+def has_token(name: str) -> bool:
+    """Whether a name has a part that is no word, and is long enough for a secret."""
+    return any(len(part) >= _SECRET_LETTERS_MIN and not _is_word(part) for part in _TOKEN.findall(name))
+
+
+def _is_word(part: str) -> bool:
+    return len(part) <= _WORD_LETTERS_MAX and bool(_WORD.fullmatch(part)) and not _UNPRONOUNCEABLE.search(part)
 
 
 def _masked_segment(match: re.Match[str]) -> str:
+    """A segment ends in `MASK` from its first part that is no word, such as a number or a token."""
     segment = match[0]
     if "@" in segment or "\\x" in segment:  # an address, or bytes that are no text
         return MASK
     for token in _TOKEN.finditer(segment):
-        if len(word := token[0]) > _WORD_LETTERS_MAX or not _WORD.fullmatch(word) or _UNPRONOUNCEABLE.search(word):
+        if not _is_word(token[0]):
             head = segment[: token.start()]
             return (head if head.strip("-_+/") else "") + MASK  # Base64 has these signs
     return segment
@@ -84,7 +97,8 @@ def _without_rare_words(counts: Mapping[str, int]) -> dict[str, str]:
         rare = {head: _rare(words) for head, words in siblings.items()}
         for each, token in tokens.items():
             head, rest = token.string[: token.start()], token.string[token.start() :]
-            if token[0] in rare[head]:
+            is_lone = head and siblings[head][token[0]] == 1 and _LAST_WORD.fullmatch(rest)
+            if is_lone or token[0] in rare[head]:
                 merged[each] = head + _SEGMENT.sub(MASK, rest, count=1)
     return merged
 

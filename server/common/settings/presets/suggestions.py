@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from everwrite.server.common.settings.presets.catalog import Preset, catalog
-from everwrite.server.common.util.key_groups import KeyGroup, group_keys, masked
+from everwrite.server.common.util.key_groups import KeyGroup, group_keys, has_token, masked
 
 __all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "is_typable", "suggest"]
 
@@ -55,7 +55,7 @@ def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Sugges
             continue
         prefixes = {match.groupdict().get("prefix") or "" for match in matches}
         custom = sorted(each for each in prefixes if each and not each.startswith(preset.prefixes))
-        own = [each for each in custom if is_typable(each)]
+        own = [each for each in custom if is_typable(each) and not has_token(each)]
         uncovered += (f"{name} cannot name the prefix {masked(each)}" for each in custom if each not in own)
         if not preset.rules[0].prefixes:
             uncovered += [" ".join([f"{name} needs a prefix.", *preset.notes[:1]])] * ("" in prefixes)
@@ -63,7 +63,6 @@ def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Sugges
             arguments.append(name)
             covered += preset.prefixes
         arguments += (f"{name}={prefix}" for prefix in own)
-        covered += own
         # A prefix that ends in a letter is a whole name, such as a queue's: it also covers unrelated keys.
         patterns = [re.escape(each) + (_PRIORITY if each[-1].isalnum() else ".*") for each in own]
         known = {match.string for match in (*matches, *_matches((*preset.other_keys, *patterns), texts))}
@@ -71,6 +70,11 @@ def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Sugges
         counts[name] = sum(text in known for text in texts)
         recognised |= known
     unknown = group_keys((each for each in names if each[1] not in recognised), recognised)
+    for argument in [*arguments]:
+        name, _, prefix = argument.partition("=")
+        if prefix and (other := next((g for g in unknown if any(x.startswith(prefix) for x in g.names)), None)):
+            arguments.remove(argument)
+            uncovered.append(f"{name} cannot have the prefix {prefix}, which also covers {other}")
     captured = [group for group in unknown if any(text.startswith(tuple(covered)) for text in group.names)]
     return Suggestion(arguments, counts, unknown, captured, uncovered)
 

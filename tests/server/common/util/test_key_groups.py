@@ -5,6 +5,7 @@ import string
 
 import pytest
 
+from everwrite.server.common.settings.presets.suggestions import Sample, suggest
 from everwrite.server.common.util.key_groups import group_keys, masked
 from everwrite.server.requests.homes.order_use import RecentUse
 from everwrite.server.services.inspection.ordering_notes import ordering_notes
@@ -22,6 +23,8 @@ from everwrite.server.services.inspection.ordering_notes import ordering_notes
         ("job:550e8400-e29b-41d4-a716-446655440000", "job:*"),
         (r"token:ab\xffcd", "token:*"),
         ("\u4f1a\u8bdd:7", "\u4f1a\u8bdd:*"),
+        ("reset:abeduvokelim", "reset:*"),
+        ("coupon:{KOLAVEDU}", "coupon:{*}"),
         ("", ""),
     ],
 )
@@ -53,3 +56,10 @@ def test_the_status_shows_the_same_groups():
     first, second = ordering_notes([], use.round_trips(), 3)
     assert first.startswith("lock:* in database 0: about 20 round trips in the last minute. `everwrite config set b")
     assert second == "*:mutex in database 0: about 10 round trips in the last minute"
+
+
+def test_no_preset_is_proposed_for_a_token_or_for_a_prefix_of_other_keys():
+    names = [(0, b"_kombu.binding.%b" % each) for each in (b"mails", b"Xk3pQ9zLm2Vb8RtY", b"default")]
+    facts = [b"%b\0queue %b" % (name, name.rpartition(b".")[2]) for _, name in names]
+    found = suggest(Sample([*names, (0, b"default_size")], facts))
+    assert (found.arguments, "Xk3" in str(found.uncovered)) == (["celery", "celery=mails"], False)
