@@ -31,7 +31,7 @@ class Turn(msgspec.Struct, kw_only=True):
     Attributes:
         runner: Tells the commands apart.
         is_standby: It runs only while no other command does so without a failure.
-        failure: Why its last backup has failed; empty if it has not.
+        failure: Why it cannot back up; empty if it can.
         has_stopped: It is exiting.
         node: The REGION/NODE that received the report, at the Unix time `at_ms`. Both are set by that node.
     """
@@ -87,7 +87,7 @@ class BackupSchedules(Runner):
             turn = msgspec.msgpack.decode(entry, type=Turn)
             if not turn.is_running(self._store.now_ms()):
                 phase = f"{'stopped' if turn.has_stopped else 'silent'} at {turn.node}"
-                waiting_for, final = {ABANDONED: "start its `everwrite backup` command on any host"}, None
+                waiting_for, final = {ABANDONED: "start the schedule again on any host"}, None
             elif turn.failure:
                 phase = f"failing at {turn.node}: {turn.failure}"
                 waiting_for, final = {ABANDONED: "fix that cause"}, "stop its `everwrite backup` commands first"

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import closing, suppress
 from functools import reduce
 from typing import Final
 
@@ -19,23 +18,15 @@ from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.services.backup.archiving import Discontinuity, LogCopier, count_keys
 from everwrite.server.services.backup.erased import record_erasures
 from everwrite.server.services.backup.flushes import merge_flushes
-from everwrite.server.services.backup.messages import (
-    READ_BYTES_MAX,
-    Layout,
-    Position,
-    ReadTable,
-    Snapshot,
-)
+from everwrite.server.services.backup.messages import READ_BYTES_MAX, Layout, Position, ReadTable, Snapshot
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Backup, Part, Repository, Source, covering
+from everwrite.server.services.backup.snapshots import Snapshots
 
 __all__ = ["Capture", "Progress", "configured_coverage"]
 
 PART_BYTES: Final = 8 << 20
 ATTEMPTS: Final = 3
-# How long a backup waits for a bootstrapping node that is the only source of a partition.
-FILL_SECONDS: Final = 10.0
-FILL_POLL_SECONDS: Final = 0.25
 CLOCK_SKEW_SECONDS_MAX: Final = 60.0
 
 # Gets what is being done, how much of it is done, and the total.
@@ -69,11 +60,15 @@ class Capture:
         self._done = self._total = 0
         self._log = LogCopier(nodes, repository, self._count, self._pace)
 
-    def run(self, on_cut: Callable[[Backup], object] = bool) -> Backup:
+    def run(self, on_cut: Callable[[Backup], object] = bool, earlier: Snapshots | None = None) -> Backup:
         """Take the backup. `on_cut` is called before the tables are copied, so that archiving can begin meanwhile.
 
+        Its cut is that of the `earlier` snapshots, if their nodes still have the log since then.
         Raises an `EverwriteError`; the next attempt reuses what this one has stored.
         """
+        if earlier is not None:
+            with suppress(EverwriteError):
+                return self._attempt(on_cut, earlier)
         for _ in range(ATTEMPTS - 1):
             try:
                 return self._attempt(on_cut)
@@ -82,12 +77,12 @@ class Capture:
                     raise
         return self._attempt(on_cut)
 
-    def _attempt(self, on_cut: Callable[[Backup], object]) -> Backup:
-        layout = self._nodes.layout()
-        entries = self._repository.catalog(newest_of=layout.region).entries
+    def _attempt(self, on_cut: Callable[[Backup], object], earlier: Snapshots | None = None) -> Backup:
+        entries = self._repository.catalog(newest_of=self._nodes.layout().region).entries
         previous = {source.node: source for entry in entries for source in entry.backup.sources}
-        with ExitStack() as opened:
-            snapshots, before = self._open_snapshots(layout, {*previous}, opened)
+        # The tables of the latest backup's nodes are already stored.
+        with closing(earlier or Snapshots(self._nodes, previous)) as opened:
+            layout, snapshots = opened.layout, opened.by_node
             cut_ms = max(snapshot.clock_ms for snapshot in snapshots.values())
             # The cut names the backup, so regions that share a repository must never choose the same one.
             regions = sorted({*layout.regions, layout.region})
@@ -106,7 +101,7 @@ class Capture:
             backup = Backup(
                 layout.cluster, layout.region, layout.regions, layout.bits, cut_ms, lagging, sources,
                 count_keys(sources, positions), merge_flushes(*(position.flushes for position in positions)),
-                self._coverage([*before, *positions], lagging),
+                self._coverage([*opened.positions, *positions], lagging),
             )  # fmt: skip
             on_cut(backup)
             for source, missing in zip(sources, parts, strict=True):
@@ -125,49 +120,6 @@ class Capture:
     def _coverage(self, positions: list[Position], lagging: list[str]) -> Coverage:
         reported = [each.coverage for each in positions if each.coverage]
         return replace(reduce(Coverage.meet, reported), lagging=tuple(lagging))
-
-    def _open_snapshots(
-        self, layout: Layout, latest: set[str], opened: ExitStack
-    ) -> tuple[dict[str, Snapshot], list[Position]]:
-        """Cover the ring with few nodes: first those of the latest backup, whose tables are stored.
-
-        Bootstrapping nodes come last. Also returns the position of each node before its snapshot.
-        """
-        uncovered, deadline = set(range(1 << layout.bits)), time.monotonic() + FILL_SECONDS
-        candidates = {node: {*partitions} for node, partitions in layout.holdings.items()}
-        snapshots, positions, failures, waits = {}, [], [], Counter[str]()
-        while candidates := {node: held & uncovered for node, held in candidates.items() if held & uncovered}:
-            node = max(
-                candidates, key=lambda name: (-waits[name], name in latest, name == layout.node, len(candidates[name]))
-            )
-            held = candidates.pop(node)
-            try:
-                # Raises the node's clock above every acknowledged write, so that the cut includes them.
-                position = self._nodes.synchronize(node)
-                unfilled = bool(position.coverage and position.coverage.unfilled)
-                if unfilled and (not waits[node] or time.monotonic() < deadline):
-                    candidates[node], waits[node] = held, waits[node] + 1
-                    time.sleep(FILL_POLL_SECONDS)
-                    continue
-                snapshot = self._nodes.open_snapshot(node, unfilled=unfilled)
-            except ServerError as error:
-                failures.append(f"; {error}")
-                continue
-            opened.callback(self._close_snapshot, node, snapshot)
-            if partitions := uncovered.intersection(snapshot.partitions):
-                snapshots[node] = replace(snapshot, partitions=sorted(partitions))
-                positions.append(position)
-                uncovered -= partitions
-        if uncovered:
-            raise BackupError(
-                f"no node of region {layout.region} can supply {len(uncovered)} of its {1 << layout.bits} partitions, "
-                f"so nothing was backed up{''.join(failures)}"
-            )
-        return snapshots, positions
-
-    def _close_snapshot(self, node: str, snapshot: Snapshot) -> None:
-        with suppress(EverwriteError):  # the node closes it when it is idle
-            self._nodes.close_snapshot(node, snapshot.id)
 
     def _source(self, node: str, snapshot: Snapshot, previous: Source | None) -> Source:
         series = previous.series if previous is not None and previous.run == snapshot.run else snapshot.run

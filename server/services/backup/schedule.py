@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
@@ -21,13 +19,19 @@ from everwrite.server.services.backup.locks import Lock, locked
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
 from everwrite.server.services.backup.retention import Retention, prune
+from everwrite.server.services.backup.snapshots import Snapshots
 from everwrite.util.backoff import Backoff
 
-__all__ = ["BackupPlan", "Observer", "Outcome", "back_up", "keep_backing_up", "preview_retention"]
+__all__ = ["BackupPlan", "Health", "Observer", "Outcome", "back_up", "keep_backing_up", "preview_retention"]
 
 BACKOFF: Final = Backoff(5.0, 300.0)
 # After so long without progress, a new backup moves the archive to nodes that answer.
 STALLED_SECONDS: Final = 30.0
+# A round of the archiver, or a backup, that takes longer counts as hung. A backup also has its whole interval.
+ROUND_SECONDS_MAX: Final = 60.0
+BACKUP_SECONDS_MAX: Final = 3600.0
+# Only a backup that is needed this soon after the start begins from earlier snapshots.
+EARLIER_SECONDS_MAX: Final = 120.0
 # While the logs stand still, the pauses between two archive records double up to this.
 IDLE_RECORD_MS_MAX: Final = 60_000
 
@@ -46,12 +50,33 @@ class BackupPlan:
 
 
 class Outcome(NamedTuple):
-    """A completed backup, the bytes that it added, its keys if it was verified, and the ids of the pruned backups."""
+    """A completed backup, the bytes that it added, its keys if it was verified, and the ids of the pruned backups.
+
+    `failure` says that it is incomplete, or that the retention was not applied.
+    """
 
     backup: Backup
     stored_bytes: int
     keys: int | None
     pruned: list[str]
+    failure: str = ""
+
+
+class Health:
+    """Tells another thread whether a schedule works. `failure` is that of its last backup."""
+
+    def __init__(self) -> None:
+        self.failure = ""
+        self._due_at: dict[str, float] = {}
+
+    def expect(self, work: str, seconds: float) -> None:
+        """Note that some work is hung unless this is called again in time."""
+        self._due_at = self._due_at | {work: time.monotonic() + seconds}
+
+    def problem(self) -> str:
+        """What is wrong; empty if nothing is."""
+        hung = (f"{work} makes no progress" for work, due_at in self._due_at.items() if due_at < time.monotonic())
+        return self.failure or next(hung, "")
 
 
 class Observer(Protocol):
@@ -90,13 +115,16 @@ def keep_backing_up(
     plan: BackupPlan,
     observer: Observer,
     stop: threading.Event,
-    on_attempt: Callable[[str], object] = bool,
+    health: Health | None = None,
+    earlier: Snapshots | None = None,
 ) -> None:
     """Follow the plan until `stop` is set or an exception interrupts it, and continue where an earlier call ended.
 
-    Raises an `EverwriteError` if it cannot start. Later failures are reported and retried. `on_attempt` gets
-    the failure of each backup, or an empty text.
+    Raises an `EverwriteError` if it cannot start. Later failures are reported and retried. A backup from `earlier`
+    snapshots makes the time before the call restorable.
     """
+    health, started = health or Health(), time.monotonic()
+    health.expect("the backup", ROUND_SECONDS_MAX)
     layout = nodes.layout()
     repository.prepare(layout.cluster)
     with locked(repository, layout.region) as lock:
@@ -107,20 +135,24 @@ def keep_backing_up(
             else 0.0
         )
         archiver = None if plan.archive_seconds is None else _Archiver(nodes, repository, observer, entries)
-        full, retry_at, retries = plan.full, 0.0, 0
+        full, retry_at, retries, last_failure = plan.full, 0.0, 0, ""
         try:
             if archiver is not None:
-                archiver.start(plan.archive_seconds or 0)
+                archiver.start(plan.archive_seconds or 0, health)
             while not stop.is_set():
                 now = time.time()
+                health.expect("the backup", max(plan.every_seconds, BACKUP_SECONDS_MAX))
                 if time.monotonic() < retry_at or (now < due_at and not (archiver and archiver.needs_backup())):
                     stop.wait(0.1)
                     continue
                 try:
                     repository.prepare(nodes.layout().cluster)
-                    taken = _back_up(nodes, repository, lock, plan, observer, archiver, full=full).backup
-                    interval = min(plan.every_seconds, BACKOFF.longest if taken.is_unfilled else math.inf)
-                    on_attempt("")
+                    held, earlier = earlier if time.monotonic() < started + EARLIER_SECONDS_MAX else None, None
+                    taken = _back_up(nodes, repository, lock, plan, observer, archiver, full=full, earlier=held)
+                    interval = min(plan.every_seconds, BACKOFF.longest if taken.backup.is_unfilled else math.inf)
+                    # The lock of a killed command keeps only one backup from pruning.
+                    health.failure = taken.failure if taken.backup.is_unfilled or last_failure else ""
+                    last_failure = taken.failure
                     due_at, full, retries = now + interval, False, 0
                     retry_at = time.monotonic() + min(BACKOFF.first, plan.every_seconds) / 5
                 except EverwriteError as error:
@@ -128,7 +160,7 @@ def keep_backing_up(
                         raise
                     # Another incremental backup would share the damaged object.
                     full |= isinstance(error, CorruptionError)
-                    on_attempt(str(error))
+                    health.failure = str(error)
                     pause = BACKOFF.delay(retries)
                     observer.warning(f"the backup failed, and is retried in {pause:g} s: {error}")
                     retry_at, retries = time.monotonic() + pause, retries + 1
@@ -147,10 +179,11 @@ def _back_up(
     archiver: _Archiver | None,
     *,
     full: bool,
+    earlier: Snapshots | None = None,
 ) -> Outcome:
     capture = Capture(nodes, repository, bytes_per_second=plan.bytes_per_second, full=full, progress=observer.progress)
     try:
-        backup = capture.run(archiver.follow) if archiver else capture.run()
+        backup = capture.run(archiver.follow, earlier) if archiver else capture.run()
     except BaseException:
         if archiver is not None:
             archiver.abandon_pending()
@@ -166,12 +199,14 @@ def _back_up(
     )
     pruned = []
     failure = f"backup {backup.id} is incomplete: take another once the bootstrap has ended" * backup.is_unfilled
-    if plan.retention is not None:
+    if retention := plan.retention:
+        # After earlier snapshots, this backup may not be the one with the latest cut.
+        own = Entry(backup, Archive.of(backup))
         try:
-            pruned = prune(repository, lock, partial(plan.retention.kept, warn=observer.warning))
+            pruned = prune(repository, lock, lambda entries: [*retention.kept(entries, observer.warning), own])
         except EverwriteError as error:
             failure = failure or f"backup {backup.id} is complete, but the retention was not applied: {error}"
-    outcome = Outcome(backup, capture.stored_bytes, keys, pruned)
+    outcome = Outcome(backup, capture.stored_bytes, keys, pruned, failure)
     observer.backed_up(outcome)
     if failure and plan.every_seconds == math.inf:
         raise BackupError(failure)
@@ -206,9 +241,10 @@ class _Archiver:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def start(self, interval_seconds: float) -> None:
+    def start(self, interval_seconds: float, health: Health) -> None:
         def run() -> None:
             while not self._stopping.is_set():
+                health.expect("the log archive", interval_seconds + ROUND_SECONDS_MAX)
                 self._advance_all()
                 self._stopping.wait(interval_seconds)
             self._advance_all(final=True)

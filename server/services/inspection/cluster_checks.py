@@ -270,5 +270,5 @@ def backups(status: Any) -> Iterator[Finding]:
     reported: Any = next((each["backup_gaps"] for each in vitals if each.get("backup_gaps")), [])
     for holders, names in gaps_by_holders(msgspec.convert(reported, list[Gap])).items():
         yield Finding(
-            f"no recent backup has the keys of {names}", f"run `everwrite backup DEST` at a node of {holders}"
+            f"no recent backup has the keys of {names}", f"run `everwrite backup backups` at a node of {holders}"
         )

@@ -206,7 +206,7 @@ PROBLEMS: Final = (
     Problem(
         "backup", "backup", cluster.backups,
         "no backup within `backup_max_age_seconds` covers all keys; a new cluster has an hour for its first",
-        "run `everwrite backup DEST`, or change backup_max_age_seconds",
+        "run `everwrite backup backups`, which writes to that directory, or change backup_max_age_seconds",
         (
             Alert(
                 "BackupOld", "5m",

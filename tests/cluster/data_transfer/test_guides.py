@@ -103,7 +103,7 @@ def test_a_moment_within_the_outage_of_the_first_region_is_restored(tmp_path):
 
     with running_lab(tmp_path) as lab, ExitStack() as stack:
         # A day, with a backup every 6 hours, passes in 40 seconds.
-        schedule, second = ("backups", "--every=10s", "--keep=40s", "--archive-log"), lab.client(SECOND)
+        schedule, second = ("backups", "--every=10s", "--keep=5min", "--archive-log"), lab.client(SECOND)
         own = start(stack, tmp_path, "own", "backup", node(FIRST), *schedule)
         standby = start(stack, tmp_path, "standby", "backup", node(SECOND), *schedule, f"--standby={FIRST}")
         order(second, 1)
@@ -111,17 +111,21 @@ def test_a_moment_within_the_outage_of_the_first_region_is_restored(tmp_path):
         own.end()
         lab.control("kill", FIRST)
         order(second, 2)
+        before_takeover_ms = moment()
         eventually(lambda: SECOND in {each.region for each, _ in entries(tmp_path)}, seconds=120)
         assert phases() == ["scheduled, at a standby"]
         order(second, 3)
         within_ms = moment()
         order(second, 4)
         eventually(lambda: is_restorable(SECOND, within_ms), seconds=60)
+        assert is_restorable(SECOND, before_takeover_ms)
         lab.control("start", FIRST)
         eventually(lambda: has_orders(lab.client(FIRST), 4), seconds=60)
         restore = "restore", "backups", node(FIRST), f"--at={within_ms}", "--existing=replace"
         eventually(lambda: everwrite(*restore, cwd=tmp_path, check=False).returncode == 0, seconds=60)
         eventually(lambda: all(has_orders(each, 3) for each in lab.clients()))
+        everwrite(*restore[:3], f"--at={before_takeover_ms}", "--existing=replace", cwd=tmp_path)
+        eventually(lambda: all(has_orders(each, 2) for each in lab.clients()))
 
         own = start(stack, tmp_path, "own-again", "backup", node(FIRST), *schedule)
         eventually(lambda: phases() == ["scheduled"], seconds=60)

@@ -132,14 +132,15 @@ def test_limits_of_the_process(site):
 @pytest.mark.slow
 @clears("backup")
 def test_a_missing_and_an_old_backup(site, monkeypatch):
+    monkeypatch.chdir(site.folder)
     site.build(NODE)
     site[NODE].call(site[NODE].node.web.monitor.record_backup, 1000)
-    site.solve("backup", "the last backup is", DEST=site.folder / "backups")
+    site.solve("backup", "the last backup is")
     site.stop(NODE)
     shutil.rmtree(site.folder / NODE)
     site.start(NODE)
     monkeypatch.setattr(cluster_checks, "FIRST_BACKUP_SECONDS", 0)
-    site.solve("backup", "no recorded backup", DEST=site.folder / "others")
+    site.solve("backup", "no recorded backup")
 
 
 @pytest.mark.soak

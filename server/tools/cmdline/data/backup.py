@@ -25,7 +25,13 @@ from everwrite.errors import BackupError, CorruptionError, EverwriteError
 from everwrite.server.common.util.addresses import normalize_address
 from everwrite.server.tools.cmdline.data.transfer import inexact_option
 from everwrite.server.tools.cmdline.support.login import login_options
-from everwrite.server.tools.cmdline.support.node_api import NodeAddress, node_session, redis_client, tls_prefix
+from everwrite.server.tools.cmdline.support.node_api import (
+    NodeAddress,
+    any_node,
+    node_session,
+    redis_client,
+    tls_prefix,
+)
 from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, Seconds, echo_line, output_option
 from everwrite.server.tools.cmdline.support.progress import ProgressLine
 from everwrite.util.quantities import parse_duration, parse_size, plural
@@ -269,7 +275,8 @@ def backup(
 ) -> None:
     """Back up a running cluster, or a closed store.
 
-    A cluster is backed up to DEST; the closed store in STORE to the new directory TO.
+    A cluster is backed up to DEST, by default through a node of the profile or 127.0.0.1:7380; the closed store in
+    STORE to the new directory TO.
 
     DEST is a directory or s3://BUCKET/PATH. Only what it lacks is copied, so repeating the command also resumes an
     interrupted backup.
@@ -279,6 +286,8 @@ def backup(
         everwrite backup --node 10.0.0.1:7380 s3://backups/shop --every 6h --keep 7d --archive-log
         everwrite backup data copy-of-data
     """
+    if address is None and to is None:
+        address = ctx.params["address"] = any_node()
     if not _is_online(ctx, "STORE TO", "--node HOST:PORT DEST"):
         from everwrite.api.database import open_database
 
@@ -575,7 +584,7 @@ def _check_instances(
         if other != region:
             reporter.refuse(
                 f"the flush also emptied database {number} of {other}: restore it with --at {iso_time(at_ms)} "
-                f"--database {number} at a node of {other}"
+                f"--database {number} --from-region {other} at a node of {other}"
             )
     for number in spared if flush.database is None and not flush.databases else ():
         reporter.refuse(
@@ -592,7 +601,7 @@ def _check_prefixes(prefixes: tuple[bytes, ...], tag: int, regions: list[str], a
     for prefix in map(bytes.decode, prefixes):
         reporter.refuse(
             f"the regional prefix {prefix} is left out, because the flush emptied that of {region}: restore it with "
-            f"--at {iso_time(at_ms)} --prefix {prefix} at a node of {region}"
+            f"--at {iso_time(at_ms)} --prefix {prefix} --from-region {region} at a node of {region}"
         )
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -17,7 +19,8 @@ from everwrite.server.control.operations.backup_schedules import Turn
 from everwrite.server.control.operations.transfer_records import SILENCE_MS_MAX
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Repository
-from everwrite.server.services.backup.schedule import BACKOFF, BackupPlan, Observer, keep_backing_up
+from everwrite.server.services.backup.schedule import BACKOFF, BackupPlan, Health, Observer, keep_backing_up
+from everwrite.server.services.backup.snapshots import Snapshots
 from everwrite.server.tools.cmdline.support.login import LOGIN_HINT, current_login
 from everwrite.server.tools.cmdline.support.node_api import tls_prefix
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
@@ -26,6 +29,9 @@ from everwrite.util.host_port import split_host_port
 __all__ = ["SharedSchedule"]
 
 REPORT_SECONDS: Final = 5.0
+# A waiting command renews its snapshots at this interval, and holds the last two. The older one then predates any
+# outage that ends another command's turn, so the log archive continues without a gap.
+SNAPSHOT_SECONDS: Final = 90.0
 _FAILURE_LETTERS_MAX: Final = 500
 
 
@@ -52,48 +58,88 @@ class SharedSchedule:
             host, layout.redis_port, login.tls if tls_prefix(address) else None, login.credentials, LOGIN_HINT
         )
         self._is_heard = True
+        self._held: list[Snapshots] = []
         region, runner = standby_for or layout.region, f"{socket.gethostname()} {address} {standby_for or ''}"
         self._turn = Turn(destination=open_repository().url, region=region, runner=runner, is_standby=bool(standby_for))
 
     def run(self, plan: BackupPlan) -> None:
-        """Until an exception interrupts it. Raises as `keep_backing_up`."""
-        if not self._turn.is_standby:
+        """Until an exception interrupts it. The region's own command raises an `EverwriteError` if it cannot start."""
+        turn = self._turn
+        if not turn.is_standby:
             # A mistyped destination must not leave a schedule behind.
             self._open_repository().prepare(self._layout.cluster)
-            self._take_turn(plan)
-            return
         # The region's own command may be starting too.
-        pause_seconds = SILENCE_MS_MAX / 1000
-        while True:
-            time.sleep(pause_seconds)
-            self._turn.failure, self._turn.has_stopped = "", False
-            if self._report():
-                self._observer.warning(f"taking over the backups of {self._turn.region}")
-                self._take_turn(plan)
-            # When the destination is down, the standbys must not hide that by taking turns.
-            pause_seconds = BACKOFF.longest if self._turn.failure else REPORT_SECONDS / 2
+        claim_at, check_at = time.monotonic() + SILENCE_MS_MAX / 1000 * turn.is_standby, -math.inf
+        is_starting = not turn.is_standby
+        try:
+            while True:
+                if time.monotonic() >= check_at:
+                    self._get_ready(plan)
+                    check_at = time.monotonic() + (REPORT_SECONDS if turn.failure else SNAPSHOT_SECONDS)
+                # The region's own command also runs if the cluster does not hear of it.
+                has_turn = time.monotonic() >= claim_at and self._report()
+                if is_starting or (not turn.failure and (has_turn or (has_turn is None and not turn.is_standby))):
+                    self._take_turn(plan, is_starting=is_starting)
+                    # Commands that fail must not hide that by taking turns.
+                    check_at = time.monotonic() + BACKOFF.longest * bool(turn.failure and self._is_heard)
+                    is_starting = False
+                time.sleep(REPORT_SECONDS / 2)
+        finally:
+            self._release(keep=0)
+            turn.has_stopped = True
+            self._report()
 
-    def _take_turn(self, plan: BackupPlan) -> None:
-        ended = threading.Event()
+    def _get_ready(self, plan: BackupPlan) -> None:
+        """Find out whether this command could take the turn, and hold the snapshots that it would begin from."""
+        try:
+            self._open_repository().check(self._nodes.layout().cluster)
+            if plan.archive_seconds is not None:
+                self._held.append(Snapshots(self._nodes))
+                self._release(keep=2)
+        except EverwriteError as error:
+            if not self._turn.failure:
+                self._observer.warning(f"this command cannot back up: {error}")
+            self._turn.failure = str(error)[:_FAILURE_LETTERS_MAX]
+        else:
+            self._turn.failure = ""
+
+    def _release(self, *, keep: int) -> None:
+        while len(self._held) > keep:
+            self._held.pop(0).close()
+
+    def _take_turn(self, plan: BackupPlan, *, is_starting: bool) -> None:
+        """Until another command has the turn, or the node is lost. That ends the lock and the archiver too."""
+        ended, health = threading.Event(), Health()
 
         def keep_reporting() -> None:
             while not ended.wait(REPORT_SECONDS):
-                if self._report() is False and self._turn.is_standby:
+                self._turn.failure = health.problem()[:_FAILURE_LETTERS_MAX]
+                has_turn = self._report()
+                if has_turn is False or (has_turn is None and not self._has_node()):
                     ended.set()
 
-        def note(failure: str) -> None:
-            self._turn.failure = failure[:_FAILURE_LETTERS_MAX]
-
-        self._report()
+        if self._turn.is_standby:
+            self._observer.warning(f"taking over the backups of {self._turn.region}")
         reporter = threading.Thread(target=keep_reporting, name="backup-turn", daemon=True)
         reporter.start()
         try:
-            keep_backing_up(self._nodes, self._open_repository(), plan, self._observer, ended, note)
+            earlier = self._held[0] if self._held else None
+            keep_backing_up(self._nodes, self._open_repository(), plan, self._observer, ended, health, earlier)
+        except EverwriteError as error:
+            if is_starting:
+                raise
+            self._observer.warning(f"this command cannot back up: {error}")
+            health.failure = str(error)
         finally:
             ended.set()
             reporter.join()
-            self._turn.has_stopped = True
-            self._report()
+        self._turn.failure = health.failure[:_FAILURE_LETTERS_MAX]
+        self._release(keep=0)
+
+    def _has_node(self) -> bool:
+        with suppress(EverwriteError):
+            return bool(self._nodes.layout())
+        return False
 
     def _report(self) -> bool | None:
         """Whether this command has the turn; None if its node does not answer."""

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "NodeAddress",
+    "any_node",
     "await_order",
     "call_node",
     "default_to_profile",
@@ -106,6 +107,11 @@ def _from_profile(name: str | None) -> str | None:
     node = nodes[min(range(len(ready)), key=lambda at: (not ready[at], ready[at] is None))]
     echo_line(f"using node {node.name} of cluster {profile.cluster}", err=True)
     return node.address
+
+
+def any_node() -> str:
+    """The default of `node_option`, for a command whose `--node` has none."""
+    return _from_profile(None) or "127.0.0.1:7380"
 
 
 def default_to_profile(context: click.Context, option: click.Parameter, address: str) -> str:

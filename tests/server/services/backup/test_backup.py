@@ -158,10 +158,15 @@ def test_a_location_with_other_content_is_left_alone(ew, server):
         repository.prepare("everwrite")
 
 
+def test_the_node_has_the_default_of_other_commands(ew, server, monkeypatch):
+    monkeypatch.setattr("everwrite.server.tools.cmdline.support.node_api._from_profile", lambda _: server.address)
+    assert ew.json("backup", "repo")["keys"] == 0
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("backup repo", "give either --node"),
+        ("restore repo", "give either SOURCE --node"),
         ("backup --node NODE data repo", "give either --node"),
         ("backup data copy --keep 3", "--keep needs --node"),
         ("backup data s3://bucket", "s3:// needs --node"),

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from everwrite.server.common.settings.coverage import name_gaps
 from everwrite.server.common.settings.scope_settings import key_map_of
-from everwrite.server.services.backup import capture
+from everwrite.server.services.backup import snapshots
 from everwrite.server.services.backup.archiving import LogCopier
 from everwrite.server.services.backup.destinations import Directory
 from everwrite.server.services.backup.key_writer import Scope
@@ -228,8 +228,8 @@ def test_a_bootstrapping_node_gives_no_backup_that_passes_for_complete(ew, serve
     server.redis.delete("old")
     unfilled = replace(source._coverage(), unfilled=True)
     monkeypatch.setattr(source, "_coverage", lambda: unfilled)
-    monkeypatch.setattr(capture, "FILL_SECONDS", 0)
-    monkeypatch.setattr(capture, "FILL_POLL_SECONDS", 0)
+    monkeypatch.setattr(snapshots, "FILL_SECONDS", 0)
+    monkeypatch.setattr(snapshots, "FILL_POLL_SECONDS", 0)
     assert server.http("POST", "/v1/backup/snapshot?node=local-0")[0] == 503
     status, out, _ = ew.run("backup", node, "repo", "--keep=1", "--verify")
     assert (status, "INCOMPLETE" in out, "verified" in out, "deleted" in out) == (1, True, False, False)
