@@ -65,8 +65,9 @@ class Cluster:
 
     def __init__(self, folder, python, network, buckets, options):
         self.folder, self.python, self.network = folder, python, network
-        # These tools refuse amid faults, and for regional keys or empty databases. The checks judge what they then do.
-        self.overrides = {tool: ["--allow-inexact"] for tool in ("import", "export", "restore")}
+        # An export refuses for search indexes, which no target here can hold. A restore refuses for other regions'
+        # regional keys, and for a region that a fault has cut off. The checks still compare every key of the copies.
+        self.overrides = {tool: ["--allow-inexact"] for tool in ("export", "restore")}
         self.overrides["restore"].append("--allow-empty")
         self.nodes, self.witness = [], None
         self.fault_thread = None  # while a fault lasts; its waits have their own time limits

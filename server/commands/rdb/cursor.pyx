@@ -5,8 +5,11 @@ from libc.stdint cimport int8_t, int16_t, int32_t, int64_t, uint8_t, uint64_t
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 
+from everwrite.server.commands.rdb.kernels cimport crc64_of
+from everwrite.util.coding cimport slice_of, store_u64
+
 from everwrite.server.commands.rdb.kernels import lzf_decompress
-from everwrite.server.commands.rdb.values import Entry, RdbError, TooLarge
+from everwrite.server.commands.rdb.values import Dump, Encoding, Entry, RdbError, TooLarge
 
 cdef enum:
     READ_BYTES = 1 << 17
@@ -17,8 +20,14 @@ cdef enum:
     OPCODE_IDLE = 248
     OPCODE_FREQUENCY = 249
     OPCODE_EXPIRY_MS = 252
+    # One RESTORE writes a whole collection under the store's lock.
+    DUMP_BYTES_MAX = 1 << 16
 
 cdef object new_tuple = tuple.__new__
+cdef set ONE_LISTPACK = {Encoding.HASH_LISTPACK.value, Encoding.ZSET_LISTPACK.value, Encoding.SET_LISTPACK.value}
+cdef int QUICKLIST = Encoding.LIST_QUICKLIST_2
+# RDB version 11, which has all these encodings, and room for the checksum.
+cdef bytes DUMP_FOOTER = b"\x0b" + bytes(9)
 
 
 @cython.final
@@ -142,8 +151,35 @@ cdef class Cursor:
                 found.append(self.string())
         return found
 
-    def string_entries(self, database):
-        """The fast path of a file: the string keys that come next, as far as they are buffered and well-formed."""
+    cdef int _skip_string(self) except -1:
+        cdef int first = self.byte()
+        cdef uint64_t size = self.length() if first == 0xC3 else self._length_from(first)
+        if first == 0xC3:
+            self.length()
+        self._next(size)
+        return 0
+
+    cdef object _dump(self, uint8_t encoding):
+        """The collection of listpacks that comes next."""
+        cdef Py_ssize_t start = self.at
+        cdef uint64_t _node
+        for _node in range(self.length() if encoding == QUICKLIST else 1):
+            if encoding == QUICKLIST:
+                self.length()
+            self._skip_string()
+        if self.at - start > DUMP_BYTES_MAX:
+            raise TooLarge("the collection has to be written in parts")
+        dump = Dump(b"%c%b%b" % (encoding, self.buffer[start : self.at], DUMP_FOOTER))
+        cdef uint8_t* data = <uint8_t*>PyBytes_AS_STRING(dump)
+        cdef size_t size = len(dump) - 8
+        store_u64(data + size, crc64_of(slice_of(data, size), 0))
+        return dump
+
+    def simple_entries(self, database, bint dumps):
+        """The fast path of a file: the string keys that come next, as far as they are buffered and well-formed.
+
+        With `dumps` also the small collections, each as a `Dump`.
+        """
         cdef list entries = []
         cdef Py_ssize_t start = self.at
         cdef int64_t expiry_ms = 0
@@ -152,11 +188,12 @@ cdef class Cursor:
         try:
             while True:
                 opcode = self.byte()
-                if opcode == 0:
+                if opcode == 0 or (dumps and (opcode == QUICKLIST or opcode in ONE_LISTPACK)):
                     self.bytes_left = self.bytes_max
                     offset = self.buffer_offset + start
                     key = self.string()
-                    entries.append(new_tuple(Entry, (database, key, self.string(), expiry_ms, offset)))
+                    value = self._dump(opcode) if opcode else self.string()
+                    entries.append(new_tuple(Entry, (database, key, value, expiry_ms, offset)))
                     start, expiry_ms = self.at, 0
                 elif opcode == OPCODE_EXPIRY_MS:
                     expiry_ms = max(self.time(), 1)

@@ -13,6 +13,7 @@ from everwrite.server.commands.rdb.kernels import crc64
 from everwrite.server.commands.rdb.reader import UNLIMITED, Reader
 from everwrite.server.commands.rdb.values import VALKEY_VERSION, Entry, Hash, RdbError, Unsupported, is_known_version
 from everwrite.server.commands.rdb.writer import Writer, encoding_of, version_of
+from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
 __all__ = ["FileReader", "FileWriter", "Problems", "check_file", "check_preamble", "describe", "write_file"]
@@ -48,9 +49,6 @@ class Problems(Protocol):
     def skip(self, entry: Entry, reason: str) -> None:
         """A key, or a part of its content, is left out."""
 
-    def warn(self, text: str) -> None:
-        """Metadata is left out."""
-
 
 def describe(entry: Entry) -> str:
     """A key and its place, for a message."""
@@ -62,7 +60,7 @@ class FileReader:
     """Reads the RDB file `source` from its current position. It does not check the checksum: see `check_file`.
 
     Attributes, complete once `entries` has ended: `libraries` and `scripts` hold Lua code, and `auxiliary` the
-    other named fields. `indexes` counts the definitions of RediSearch, which are not decoded.
+    other named fields. `left_out` describes the search indexes and other data of modules, which are not decoded.
     """
 
     def __init__(self, source: BinaryIO, problems: Problems | None = None) -> None:
@@ -71,7 +69,7 @@ class FileReader:
         self.cursor = self._reader.cursor
         self.libraries: list[bytes] = []
         self.scripts: list[bytes] = []
-        self.indexes = 0
+        self.left_out: set[str] = set()
         self.auxiliary: dict[bytes, bytes] = {}
 
     @property
@@ -79,8 +77,11 @@ class FileReader:
         """The RDB version; 0 before the header is read."""
         return self._reader.version
 
-    def entries(self) -> Iterator[Entry]:
-        """The keys, including expired ones. Raises RdbError, which names the offset and the key at or before it."""
+    def entries(self, *, dumps: bool = False) -> Iterator[Entry]:
+        """The keys, including expired ones. Raises RdbError, which names the offset and the key at or before it.
+
+        With `dumps`, the values of most small collections are a `Dump`, and are not checked.
+        """
         self._read_header()
         reader, cursor = self._reader, self.cursor
         database = expiry_ms = 0
@@ -88,9 +89,9 @@ class FileReader:
         last: Entry | None = None
         held = False  # KeyDB writes the TTLs of a key's members behind it
         while True:
-            if not expiry_ms and not held and (strings := cursor.string_entries(database)):
-                yield from strings
-                last = strings[-1]
+            if not expiry_ms and not held and (simple := cursor.simple_entries(database, dumps)):
+                yield from simple
+                last = simple[-1]
             offset, key = cursor.offset, None
             try:
                 opcode = cursor.byte()
@@ -103,7 +104,7 @@ class FileReader:
                     expiry_ms = 0
                     held = may_be_keydb and isinstance(last.value, Hash)
                     if reader.omitted:
-                        self._warn(f"{reader.omitted} are not imported")
+                        self.left_out.add(f"{reader.omitted} are not imported")
                     if not held:
                         yield last
                 elif opcode == Opcode.EXPIRY_MS:
@@ -127,10 +128,6 @@ class FileReader:
                 if key is not None:
                     raise RdbError(f"{describe(Entry(database, key, None, 0, offset))}: {error}") from None
                 raise RdbError(f"offset {offset}{f', after {describe(last)}' if last else ''}: {error}") from None
-
-    def _warn(self, text: str) -> None:
-        if self._problems:
-            self._problems.warn(text)
 
     def _read_header(self) -> None:
         try:
@@ -159,12 +156,15 @@ class FileReader:
     def _read_module_data(self) -> None:
         # The first item says whether the data precedes the keys. RediSearch then counts its indexes or dictionaries.
         match self._reader.module_type()[0], self._reader.skip_module_data()[1:]:
-            case "ft_index0", [int(count)]:
-                self.indexes += count
-            case "scdtype00", [] | [0]:
+            case _, [] | [0]:
                 pass
+            case "ft_index0", [int(count)]:
+                self.left_out.add(
+                    f"the file defines {plural(count, 'search index', 'search indexes')}, which only a running server "
+                    "can describe: name that as the source, or repeat FT.CREATE after the import"
+                )
             case name, _:
-                self._warn(f"the global data of the module type {name} is not imported")
+                self.left_out.add(f"the global data of the module type {name} is not imported")
 
     def _read_other(self, opcode: int) -> None:
         reader = self._reader
@@ -185,7 +185,7 @@ class FileReader:
                 for _ in range(2 * reader.length()):
                     reader.length()
             case Opcode.KEY_METADATA:
-                self._warn("the metadata that modules have attached to keys is not imported")
+                self.left_out.add("the metadata that modules have attached to keys is not imported")
                 for _ in range(reader.length()):
                     self.cursor.take(4)
                     reader.skip_module_data()

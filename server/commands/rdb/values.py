@@ -8,9 +8,9 @@ from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final, NamedTuple
 
 __all__ = [
-    "MODULE_NAME_LETTERS", "VALKEY_VERSION", "Consumer", "Document", "Encoding", "Entry", "Group", "Hash", "List",
-    "ModuleTag", "Pending", "RdbError", "Set", "SortedSet", "Stream", "StreamId", "TooLarge", "Unsupported", "Value",
-    "is_known_version", "parse_id",
+    "MODULE_NAME_LETTERS", "VALKEY_VERSION", "Consumer", "Document", "Dump", "Encoding", "Entry", "Group", "Hash",
+    "List", "ModuleTag", "Pending", "RdbError", "Set", "SortedSet", "Stream", "StreamId", "TooLarge", "Unsupported",
+    "Value", "is_known_version", "parse_id",
 ]  # fmt: skip
 
 # Redis 8.10 writes version 15. Valkey shares the versions up to 11, and has its own from 80 on; 9.2 writes 81.
@@ -170,6 +170,10 @@ class Document:
     """A JSON document. Its text is validated only when it is written to a key."""
 
     text: bytes
+
+
+class Dump(bytes):
+    """A collection that has not been decoded, as the payload of RESTORE."""
 
 
 Value = bytes | List | Set | SortedSet | Hash | Stream | Document

@@ -19,7 +19,7 @@ from everwrite.server.tools.assessment.trial import Volumes, refused_code, try_i
 from everwrite.server.tools.assessment.usage import Load, Usage, observe
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.imports.inputs import open_input, open_reader, reading
-from everwrite.server.tools.transfer.indexes import check_saved_indexes, read_indexes
+from everwrite.server.tools.transfer.indexes import read_indexes
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.sampling import sample_entries, sample_pages, source_servers
 from everwrite.server.tools.transfer.scanner import Scanner
@@ -137,7 +137,8 @@ def _read_file(path: Path, options: Options, sample: Sample, census: Census, rep
                 census.add_entry(entry)
     if report.expired:
         report.warn(f"{plural(report.expired, 'key has', 'keys have')} expired since the file was saved")
-    check_saved_indexes(reader.indexes, report)
+    for text in sorted(reader.left_out):
+        report.warn(text)
     return reader.libraries
 
 

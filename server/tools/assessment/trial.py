@@ -104,7 +104,7 @@ def _measure(stratum: Stratum, weight: float, batch_changes: int, census: Census
     report = _TrialReport(census, weight)
     with scratch_store(report.notify, int(time.time() * 1000)) as (store, connection):
         before = store.stats()
-        Loader(connection, report).load(entries, absent=True)
+        Loader(connection, report).load(entries, empty=True)
         after = store.stats()
         found.log = after["log_appended_bytes"] - before["log_appended_bytes"]
         found.memtables = after["memtable_bytes"] - before["memtable_bytes"]

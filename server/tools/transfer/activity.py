@@ -16,7 +16,7 @@ __all__ = [
     "file_activity",
     "is_unchanged",
     "is_write",
-    "may_have_deleted",
+    "replica_deletes",
     "was_written",
 ]
 
@@ -50,7 +50,7 @@ def count_writes(server: Connection, fields: dict[str, str]) -> int:
 
 
 def activity_of(server: Connection) -> Activity | None:
-    """None if the server does not count its commands. The deletes at a replica are left out: see `may_have_deleted`."""
+    """None if the server does not count its commands. The deletes at a replica are left out: see `replica_deletes`."""
     # The first INFO is itself among the counted commands.
     run_id = server.info(b"server").get("run_id", "") if server.server_info else ""
     if not run_id or not (commandstats := server.info(b"commandstats")):
@@ -80,16 +80,23 @@ def file_activity(file: BinaryIO) -> Activity:
 
 
 def was_written(before: Sequence[Activity], after: Sequence[Activity]) -> bool:
-    """Whether a write has changed one of the servers in between. A worker that polls an empty queue does not count."""
+    """Whether a write has changed one of the servers in between. A worker that polls an empty queue does not count.
+
+    Another process behind the same address may have had any writes.
+    """
     return any(
-        old.run_id == new.run_id and old.writes != new.writes and (new.unsaved < 0 or _has_changed(old, new))
+        old.run_id != new.run_id or (old.writes != new.writes and (new.unsaved < 0 or _has_changed(old, new)))
         for old, new in zip(before, after, strict=False)
     )
 
 
-def may_have_deleted(before: Sequence[Activity], after: Sequence[Activity]) -> bool:
-    """Whether a replica has changed in between. Unless it `was_written`, that was by deletes or by expiry."""
-    return any(not new.is_complete and _has_changed(old, new) for old, new in zip(before, after, strict=False))
+def replica_deletes(server: Connection) -> int:
+    """The deletes that a replica has got, some of which may stand for expiry; 0 for a primary."""
+    if server.info(b"replication").get("role") != "slave":
+        return 0
+    return count_writes(
+        server, {name: text for name, text in server.info(b"commandstats").items() if name in _EXPIRIES}
+    )
 
 
 def _has_changed(before: Activity, after: Activity) -> bool:

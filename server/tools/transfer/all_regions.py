@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -23,6 +22,9 @@ from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 
 __all__ = ["AllRegions"]
+
+# Enough for an election. A live export copies nothing else meanwhile.
+_PATIENCE_SECONDS: Final = 10.0
 
 
 class _Origin(NamedTuple):
@@ -51,33 +53,42 @@ class AllRegions(Scanner):
         """Close the connections to other regions."""
         self._connections.close()
 
-    def add_others(self, coverage: Coverage, databases: Collection[int]) -> None:
+    def add_others(self, coverage: Coverage, databases: Collection[int], lacks: Callable[[str], None]) -> bool:
         """Find the other regions' keys, and give them unused ones of the target's `databases`, the highest first.
 
-        Keys that have to be left out go to `Report.refuse`.
+        A later call keeps the numbers that are still unused. `lacks` is told of keys that have to be left out.
+        Returns whether all regions were reached.
         """
-        gaps, self._coverage = coverage.gaps(), coverage
+        self.close()
+        gaps, self._coverage, has_all = coverage.gaps(), coverage, True
         regional = [gap for gap in gaps if gap.instance != ALL_REGIONS]
-        taken = {number for gap in regional for number in gap.databases if not gap.prefix}
+        earlier = {(each.region, each.database): n for n, each in self.moved.items() if not self.has_own_keys(n)}
+        taken = {*earlier.values(), *(number for gap in regional for number in gap.databases if not gap.prefix)}
         unused = [number for number in databases if number < DATABASES and number not in taken]
         spare = (number for number in sorted(unused, reverse=True) if not self.has_own_keys(number))
+        moved: dict[int, _Origin] = {}
         for region in sorted({gap.instance for gap in regional}):
             its = [gap for gap in regional if gap.instance == region]
-            if (scanner := self._reach(region, its)) is None:
+            if (scanner := self._reach(region, its, lacks)) is None:
+                has_all = False
                 continue
-            origins = [origin for origin in _origins(region, scanner, its) if next(self._batches(origin), None)]
-            numbers = [*islice(spare, len(origins))]
-            if len(numbers) < len(origins):
-                self._report.refuse(
-                    f"the target has no spare database for the keys of {name_gaps(its)}: export {region} to a target "
-                    "of its own"
+            numbered: dict[int, _Origin] = {}
+            for origin in _origins(region, scanner, its):
+                if (region, origin.database) in earlier:
+                    numbered[earlier[region, origin.database]] = origin
+                elif next(self._batches(origin), None):
+                    numbered[next(spare, -1)] = origin
+            if -1 in numbered:
+                lacks(
+                    f"the target has no spare database for the keys of {name_gaps(its)}: export each region to a "
+                    "target of its own, with --this-region-only"
                 )
                 continue
-            for number, origin in zip(numbers, origins, strict=True):
-                self.moved[number] = origin
-                self._report.moved.append({"region": region, "database": origin.database, "to": number})
+            moved |= numbered
             gaps = [gap for gap in gaps if gap not in its]
-        self._report.gaps = msgspec.to_builtins(gaps)
+        self.moved, self._report.gaps = moved, msgspec.to_builtins(gaps)
+        self._report.moved = [{"region": each.region, "database": each.database, "to": n} for n, each in moved.items()]
+        return has_all
 
     def has_own_keys(self, database: int) -> bool:
         """Whether the region of `connection` has keys in a database."""
@@ -101,26 +112,25 @@ class AllRegions(Scanner):
         origin = self.moved.get(database)
         return origin.scanner.reader(origin.database, key) if origin else super().reader(database, key)
 
-    def _reach(self, region: str, gaps: list[Gap]) -> Scanner | None:
+    def _reach(self, region: str, gaps: list[Gap], lacks: Callable[[str], None]) -> Scanner | None:
         seed, news = self.connection.endpoint, read_news(self.connection.pipeline([(b"INFO", b"nodes")])[0])
-        addresses = [
-            (each.address.host, each.address.port) for each in (news.nodes if news else ()) if each.region == region
-        ]
-        cause = "no node of it serves them"
+        nodes = [each for each in (news.nodes if news else ()) if each.region == region and each.state != "unhealthy"]
+        addresses = [(each.address.host, each.address.port) for each in nodes]
+        cause = "no healthy node of it serves them"
         if addresses and all(region in gap.held_in for gap in gaps):
             (host, port), *alternates = addresses
             endpoint = replace(seed, host=host, port=port, alternates=tuple(alternates), tls_alias=seed.host)
             try:
-                connection = self._connections.enter_context(Connection(endpoint, self._report.notify))
+                connection = self._connections.enter_context(
+                    Connection(endpoint, self._report.notify, _PATIENCE_SECONDS)
+                )
             except UnreachableError as error:
                 cause = f"{error}; client_address sets where a node is reached"
             else:
                 if connection.info(b"replication").get("region") == region:
                     return Scanner(connection, self._report)
                 cause = f"{connection.endpoint} is no node of it"
-        self._report.refuse(
-            f"the keys of {name_gaps(gaps)} would be left out, because {region} cannot be read ({cause})"
-        )
+        lacks(f"the keys of {name_gaps(gaps)} would be left out, because {region} cannot be read ({cause})")
         return None
 
     def _batches(self, origin: _Origin) -> Iterator[list[bytes]]:

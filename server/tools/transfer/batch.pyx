@@ -1,7 +1,7 @@
 """The encoded commands that write a run of keys."""
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t
 from libc.string cimport memcmp
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
@@ -9,28 +9,35 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, put_bytes
 from everwrite.util.decimals cimport write_decimal
 
+from everwrite.server.commands.rdb.values import Dump
+
 cdef enum:
     COMMANDS_MAX = 4096
     BYTES_MAX = 1 << 20
+    GROUP_KEYS = 128
+    GROUPED_BYTES_MAX = 1024
 
 
 @cython.final
 cdef class Batch:
-    """Commands for whole keys of one `database`. `owners` has the entry of each command, and `keys` counts the keys.
+    """So many `commands` for whole `keys` of one `database`, of which none expires before `first_expiry_ms`.
 
-    With `if_absent`, a plain string gets a null reply in place of an existing key. `replaced` has the other keys.
+    `owners` has the entry of each of the first commands. With `groups`, MSETs of the `grouped` entries follow them.
+    The sender sets `is_counted` if it adds a DBSIZE.
     """
 
     cdef readonly object database
-    cdef readonly list owners, replaced
-    cdef bint if_absent
-    cdef readonly Py_ssize_t keys
+    cdef readonly list owners, grouped, keys
+    cdef readonly Py_ssize_t commands
+    cdef readonly int64_t first_expiry_ms
+    cdef public bint is_counted
+    cdef bint groups
     cdef Buffer buffer
 
-    def __cinit__(self, database, bint if_absent=False):
+    def __cinit__(self, database, bint groups=False):
         buffer_init(&self.buffer)
-        self.database = database
-        self.owners, self.replaced, self.if_absent = [], [], if_absent
+        self.database, self.groups, self.first_expiry_ms = database, groups, INT64_MAX
+        self.owners, self.grouped, self.keys = [], [], []
 
     def __dealloc__(self):
         buffer_free(&self.buffer)
@@ -41,45 +48,53 @@ cdef class Batch:
         return PyBytes_FromStringAndSize(<const char*>self.buffer.data, self.buffer.size)
 
     def fill(self, entry, entries, int64_t now_ms, commands_of):
-        """Add `entry` and more from the iterator `entries`. Returns the first one that is left over, or None.
+        """Add `entry` and more from the iterator `entries`, once. Returns the first one that is left over, or None.
 
-        Plain strings that outlast `now_ms` become a SET. `commands_of` gives the commands of any other entry.
+        `commands_of` gives the commands of an entry, unless that is a plain string or a `Dump` that outlasts `now_ms`.
         """
         cdef int64_t expiry_ms
-        cdef tuple fields
-        while entry is not None and self.buffer.size < BYTES_MAX and len(self.owners) < COMMANDS_MAX:
+        cdef size_t grouped_bytes = 0
+        cdef Py_ssize_t at
+        while entry is not None and self.buffer.size + grouped_bytes < BYTES_MAX and len(self.keys) < COMMANDS_MAX:
             if not isinstance(entry, tuple) or len(entry) < 4:
                 raise TypeError("expected an Entry")
-            fields = <tuple>entry
-            if fields[0] != self.database:
+            if (<tuple>entry)[0] != self.database:
                 break
-            expiry_ms = fields[3]
-            if _is_plain(fields[2]) and not 0 < expiry_ms <= now_ms:
-                self._put_number(c'*', (5 if expiry_ms else 3) + self.if_absent)
-                self._put_word(b"SET")
-                self._put_word(fields[1])
-                self._put_word(fields[2])
-                if expiry_ms:
-                    self._put_word(b"PXAT")
-                    self._put_integer(expiry_ms)
-                if self.if_absent:
-                    self._put_word(b"NX")
-                else:
-                    self.replaced.append(fields[1])
-                self.owners.append(entry)
-                self.keys += 1
-            else:
+            key, value, expiry_ms = (<tuple>entry)[1], (<tuple>entry)[2], (<tuple>entry)[3]
+            if 0 < expiry_ms <= now_ms or not (_is_plain(value) or type(value) is Dump):
                 commands = commands_of(entry)
-                for words in commands:
-                    self._put_number(c'*', len(words))
-                    for word in words:
-                        self._put_word(word)
-                    self.owners.append(entry)
-                if commands:
-                    self.replaced.append(fields[1])
-                    self.keys += 1
+            elif type(value) is Dump:
+                commands = [(b"RESTORE", key, b"%d" % expiry_ms, value, b"REPLACE", b"ABSTTL")]
+            elif expiry_ms:
+                commands = [(b"SET", key, value, b"PXAT", b"%d" % expiry_ms)]
+            elif not self.groups or len(value) > GROUPED_BYTES_MAX:
+                commands = [(b"SET", key, value)]
+            else:
+                commands = ()
+                grouped_bytes += len(key) + len(value)
+                self.grouped.append(entry)
+                self.keys.append(key)
+            for words in commands:
+                self._put_command(words)
+                self.owners.append(entry)
+            if commands:
+                self.keys.append(key)
+                self.first_expiry_ms = min(self.first_expiry_ms, expiry_ms or INT64_MAX)
             entry = next(entries, None)
+        for at in range(0, len(self.grouped), GROUP_KEYS):
+            words = [b"MSET"]
+            for each in self.grouped[at : at + GROUP_KEYS]:
+                words.append((<tuple>each)[1])
+                words.append((<tuple>each)[2])
+            self._put_command(words)
         return entry
+
+    cdef int _put_command(self, words) except -1:
+        self._put_number(c'*', len(words))
+        for word in words:
+            self._put_word(word)
+        self.commands += 1
+        return 0
 
     cdef int _put(self, const void* data, size_t size) except -1:
         if put_bytes(&self.buffer, data, size):
@@ -103,7 +118,7 @@ cdef class Batch:
 
     cdef int _put_word(self, word) except -1:
         cdef double score
-        if type(word) is not bytes:
+        if not isinstance(word, bytes):
             score = word
             if -1e15 < score < 1e15 and score == <int64_t>score:
                 return self._put_integer(<int64_t>score)

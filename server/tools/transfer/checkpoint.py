@@ -41,8 +41,6 @@ class Position(msgspec.Struct, kw_only=True):
     # The database that is selected at `applied`.
     database: int = 0
     skipped: int = 0
-    # See `ImportLimits.counters`.
-    evicted: dict[str, int] = {}
     # See `IndexTransfer.copy`.
     indexes: list[tuple[int, bytes]] = []
     # Of Redis Cluster: see `Source.layout`, and the streams of the primaries after the first.
@@ -78,15 +76,17 @@ class Checkpoint:
         value = msgspec.json.encode(position)
         if value == self._stored:
             return
-        condition = (b"NX",) if self._stored is None else (b"IFEQ", self._stored)
-        # After a retry, the condition fails on this call's own write.
-        saved = self._target.call(b"SET", self.key, value, *condition, database=0)
-        if not saved and self._target.call(b"GET", self.key, database=0) != value:
+        # A conditional write would need the home region. The cluster's fence closes the gap between the two commands.
+        if not self._is_unchanged():
             raise ServerError(f"the key {self} was changed: another import has taken over, or the target was flushed")
+        self._target.call(b"SET", self.key, value, database=0)
         self._stored = value
 
     def remove(self) -> None:
         """Delete the key, if this process has seen or written it."""
-        if self._stored is not None:
-            self._target.call(b"DELIFEQ", self.key, self._stored, database=0)
-            self._stored = None
+        if self._stored is not None and self._is_unchanged():
+            self._target.call(b"DEL", self.key, database=0)
+        self._stored = None
+
+    def _is_unchanged(self) -> bool:
+        return bool(self._target.call(b"GET", self.key, database=0) == self._stored)

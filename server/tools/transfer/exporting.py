@@ -24,7 +24,9 @@ from everwrite.server.tools.transfer.source_coverage import await_coverage
 __all__ = ["export_file"]
 
 
-def export_file(source: Endpoint, path: Path, version: int | None, report: Report) -> int:
+def export_file(
+    source: Endpoint, path: Path, version: int | None, report: Report, *, this_region_only: bool = False
+) -> int:
     """Replace `path`, atomically, by an RDB file of at most `version`, and return the version that it has.
 
     Only its owner may read the file. Raises StorageError if it cannot be written.
@@ -39,7 +41,7 @@ def export_file(source: Endpoint, path: Path, version: int | None, report: Repor
             descriptor, name = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)
             partial = Path(name)
             with os.fdopen(descriptor, "w+b") as file:
-                version = _write(keys, file, version, report)
+                version = _write(keys, file, version, report, this_region_only)
                 file.flush()
                 os.fsync(descriptor)
             partial.replace(path)
@@ -53,11 +55,12 @@ def export_file(source: Endpoint, path: Path, version: int | None, report: Repor
     return version
 
 
-def _write(source: AllRegions, file: BinaryIO, version: int | None, report: Report) -> int:
+def _write(source: AllRegions, file: BinaryIO, version: int | None, report: Report, this_region_only: bool) -> int:
     check_readable(source)
     writer = FileWriter(file, version)
-    if coverage := await_coverage(source.connection, report, report.refuse, is_export=True):
-        source.add_others(coverage, range(DATABASES))
+    coverage = await_coverage(source.connection, report, report.refuse, is_export=True)
+    if coverage and not this_region_only:
+        source.add_others(coverage, range(DATABASES), report.refuse)
     report.begin("exporting")
     for name, code in source.libraries().items():
         try:

@@ -19,9 +19,8 @@ from everwrite.server.services.backup.index_copies import (
 )
 from everwrite.server.tools.transfer.connection import Connection, is_unknown_command
 from everwrite.server.tools.transfer.report import Report
-from everwrite.util.quantities import plural
 
-__all__ = ["DEFINES_INDEX", "IndexTransfer", "check_saved_indexes", "read_indexes"]
+__all__ = ["DEFINES_INDEX", "IndexTransfer", "check_aliases", "read_indexes"]
 
 # RediSearch replicates these under several names, such as FT._CREATEIFNX.
 DEFINES_INDEX: Final = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP)")
@@ -32,16 +31,14 @@ _NOT_SHOWN: Final = (
     "EF_RUNTIME: if the source uses them, they are left out"
 )
 _NO_ALIASES: Final = "any aliases of search indexes are left out: repeat FT.ALIASADD for them. "
+_UNLISTED_ALIASES: Final = _NO_ALIASES + "Redis lists them only from release 8.10 on"
 _ALIASES_SINCE: Final = 8, 10
 
 
-def check_saved_indexes(count: int, report: Report) -> None:
-    """Refuse an RDB file with indexes, which would be left out."""
-    if count:
-        report.refuse(
-            f"the file defines {plural(count, 'search index', 'search indexes')}, which only a running server can "
-            "describe: name that as the source, or repeat FT.CREATE after the import"
-        )
+def check_aliases(server: Connection, report: Report) -> None:
+    """Refuse a source that has indexes, and cannot list their aliases."""
+    if not (_is_everwrite(server) or _has_aliaslist(server)) and read_indexes(server, Report(lambda _: None)):
+        report.refuse(_UNLISTED_ALIASES)
 
 
 def _is_everwrite(server: Connection) -> bool:
@@ -102,14 +99,14 @@ def _has_aliaslist(server: Connection) -> bool:
 
 
 def _read_aliases(server: Connection, indexes: dict[IndexName, Described | None], report: Report) -> None:
-    """Add the aliases to the indexes of a Redis server, or warn that they are left out."""
+    """Add the aliases to the indexes of a Redis server, or report that they are left out."""
     if not _has_aliaslist(server):
-        report.warn(_NO_ALIASES + "Redis lists them only from release 8.10 on")
+        report.fall_short(_UNLISTED_ALIASES)
         return
     replies = server.pipeline([(b"FT.ALIASLIST", each.name) for each in indexes], 0)
     for (index, described), reply in zip(indexes.items(), replies, strict=True):
         if not (isinstance(reply, list) and all(isinstance(each, bytes) for each in reply)):
-            report.warn(_NO_ALIASES + "The source has refused FT.ALIASLIST")
+            report.fall_short(_NO_ALIASES + "The source has refused FT.ALIASLIST")
         elif described:
             indexes[index] = described._replace(aliases=tuple(sorted(reply)), has_all_aliases=True)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,13 +19,15 @@ from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.commands.types.form_table import commands_of
 from everwrite.server.services.backup.sketch_hashes import mixing_warning
 from everwrite.server.tools.transfer.batch import Batch
-from everwrite.server.tools.transfer.comparison import batches
+from everwrite.server.tools.transfer.comparison import TOLERANCE_MS
 from everwrite.server.tools.transfer.connection import Connection, is_transient, pack
 from everwrite.server.tools.transfer.report import Report
 
 __all__ = ["ARGUMENT_BYTES_MAX", "Loader"]
 
 _BATCHES_IN_FLIGHT: Final = 3
+# DBSIZE scans while a sharded region lacks a node, so it is left out once a batch has taken this long.
+_COUNTED_SECONDS_MAX: Final = 0.5
 # A longer argument makes a node close the connection.
 ARGUMENT_BYTES_MAX: Final = 64 << 20
 
@@ -42,24 +45,30 @@ class Loader:
         self._hashes = target.sketch_hashes
         self._target = target
         self._report = report
-        # The entries that NX has not written.
-        self._existing: list[Entry] = []
+        self._groups = True
+        # While DBSIZE shows no other client's key: the keys written so far, by database.
+        self._counts: Counter[int] | None = None
+        self._checkpoints = 0
 
-    def load(self, entries: Iterable[Entry], check: Check = list, *, absent: bool = False) -> None:
-        """Write the keys of a first copy, except those that have expired. `absent`: the target has none of them.
+    def load(self, entries: Iterable[Entry], check: Check = list, *, empty: bool = False, checkpoints: int = 0) -> None:
+        """Write the keys of a first copy, except those that have expired. An `empty` target has only `checkpoints`.
 
-        `check` gets the keys before they are replaced. That costs a third of a string's write, so strings are written
-        with NX until one exists. Neither `check` nor `entries` may use the target's connection.
+        `check` gets the keys before they are replaced. That costs as much as a string's write, so in an empty target
+        it pauses while DBSIZE counts only these keys. Neither `check` nor `entries` may use the target's connection.
         """
 
         def checked() -> Iterator[Batch]:
-            for batch in self._batches(entries, first=True, absent=absent):
-                check([(batch.database, batch.replaced)])
+            first_expiry_ms = math.inf
+            for batch in self._batches(entries, first=True, absent=empty):
+                # In DBSIZE, an expired key would make up for another client's.
+                if (first_expiry_ms := min(first_expiry_ms, batch.first_expiry_ms)) < time.time() * 1000 + TOLERANCE_MS:
+                    self._counts = None
+                if batch.database not in (self._counts or ()):
+                    check([(batch.database, batch.keys)])
                 yield batch
 
+        self._counts, self._checkpoints = Counter() if empty else None, checkpoints
         self._write(checked())
-        check((database, [*batch]) for database, batch in batches(self._existing))
-        self.replace(self._existing)
 
     def replace(self, entries: Iterable[Entry]) -> None:
         """Replace keys that have changed, or delete those without a value."""
@@ -85,10 +94,10 @@ class Loader:
                 self._report.skip(entry, f"the target has no database {entry.database}")
                 entry = next(rest, None)
                 continue
-            batch, now_ms = Batch(entry.database, first and not self._existing), int(time.time() * 1000) if first else 0
+            batch, now_ms = Batch(entry.database, first and self._groups), int(time.time() * 1000) if first else 0
             entry = batch.fill(entry, rest, now_ms, partial(self._commands, now_ms, absent))
-            self._report.keys += batch.keys * first
-            if batch.owners:
+            self._report.keys += len(batch.keys) * first
+            if batch.keys:
                 yield batch
 
     def _commands(self, now_ms: int, absent: bool, entry: Entry) -> list[Command]:
@@ -120,7 +129,9 @@ class Loader:
         self._advance(in_flight, keep=0)
 
     def _send(self, batch: Batch) -> None:
-        self._target.send(b"".join([*map(pack, self._target.select(batch.database)), batch.data]))
+        batch.is_counted = self._counts is not None
+        count = [pack((b"DBSIZE",))] * batch.is_counted
+        self._target.send(b"".join([*map(pack, self._target.select(batch.database)), batch.data, *count]))
 
     def _advance(self, in_flight: deque[Batch], keep: int) -> None:
         """With `keep`, send the newest batch. Then read the replies of all batches but the newest `keep`."""
@@ -133,8 +144,10 @@ class Loader:
                 self._settle(in_flight[0], failed, refused)
                 in_flight.popleft()
         except ConnectionLostError:
-            failed += [entry for batch in in_flight for entry in batch.owners]
+            failed += [entry for batch in in_flight for entry in (*batch.owners, *batch.grouped)]
             in_flight.clear()
+        if failed or refused:
+            self._counts = None
         if failed:
             self._retry(failed, refused)
         for entry in refused:
@@ -144,16 +157,21 @@ class Loader:
 
     def _settle(self, batch: Batch, failed: list[Entry], refused: list[Entry]) -> None:
         """Read a batch's replies, and add its keys to those that may be retried and those that may not."""
-        selects = len(self._target.select(batch.database))
-        replies = self._target.receive(selects + len(batch.owners))
+        selects, started = len(self._target.select(batch.database)), time.monotonic()
+        replies = self._target.receive(selects + batch.commands + batch.is_counted)
         if selects:
             self._target.check_permission(replies.pop(0))
-        if None in replies:
-            self._existing += [entry for entry, reply in zip(batch.owners, replies, strict=True) if reply is None]
+        if batch.is_counted:
+            self._count(batch, replies.pop(), time.monotonic() - started)
         if ErrorReply not in map(type, replies):
             return
+        if error := next((each for each in replies[len(batch.owners) :] if isinstance(each, ErrorReply)), None):
+            # Some keys cannot share a command, such as those of a SERIAL bucket. The retry writes them one by one.
+            failed += batch.grouped
+            self._groups &= is_transient(error)
+            self._target.failure = f"{self._target.endpoint}: {error}"
         self._target.has_failed(replies)
-        errors = [pair for pair in zip(batch.owners, replies, strict=True) if isinstance(pair[1], ErrorReply)]
+        errors = [pair for pair in zip(batch.owners, replies, strict=False) if isinstance(pair[1], ErrorReply)]
         failed += [entry for entry, error in errors if is_transient(error)]
         handled = {id(entry) for entry in failed}
         for entry, error in errors:
@@ -162,6 +180,13 @@ class Loader:
                 handled.add(id(entry))
                 refused.append(entry)
                 self._report.skip(entry, str(error))
+
+    def _count(self, batch: Batch, size: object, seconds: float) -> None:
+        if self._counts is not None:
+            self._counts[batch.database] += len(batch.keys)
+            expected = self._counts[batch.database] + self._checkpoints * (batch.database == 0)
+            if size != expected or seconds > _COUNTED_SECONDS_MAX:
+                self._counts = None
 
     def _retry(self, failed: list[Entry], refused: list[Entry]) -> None:
         attempts = self._target.attempts()

@@ -42,11 +42,24 @@ def hides_shards(server: Connection) -> bool:
 
 
 class Shard(Connection):
-    """A connection to the primary of some `slots`."""
+    """A connection to the primary of some `slots`. It calls `on_retry` while that does not answer."""
 
-    def __init__(self, endpoint: Endpoint, notify: Callable[[str], None], slots: Iterable[int] = ()) -> None:
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        notify: Callable[[str], None],
+        slots: Iterable[int] = (),
+        on_retry: Callable[[], object] = tuple,
+    ) -> None:
         super().__init__(endpoint, notify)
-        self.slots = frozenset(slots)
+        self.slots, self._on_retry = frozenset(slots), on_retry
+
+    def attempts(self) -> Iterator[int]:
+        """See `Connection.attempts`."""
+        for number in super().attempts():
+            if number:
+                self._on_retry()
+            yield number
 
 
 class Primary(Shard):
@@ -72,14 +85,13 @@ class Primaries:
     """The primaries of the cluster that `seed` belongs to, as of the last `refresh`. A proxy counts as the only one.
 
     Attributes:
-        all: Connections of the class `kind`, in the order of their lowest slots.
-        identity: The lowest ID of a node.
+        all: Connections that `kind` makes, in the order of their lowest slots.
         layout: A checksum of how the slots are divided, which a failover does not change.
     """
 
-    def __init__(self, seed: Connection, kind: type[Shard] = Primary) -> None:
+    def __init__(self, seed: Connection, kind: Callable[..., Shard] = Primary) -> None:
         self.all: list[Shard] = []
-        self.identity, self.layout = "", 0
+        self.layout = 0
         self._seed, self._kind = seed, kind
         self._known = [(seed.endpoint.host, seed.endpoint.port)]
         self._turns = count()
@@ -132,10 +144,7 @@ class Primaries:
             node = Primary(self._endpoint(address := self._known[turn % len(self._known)]), self._seed.notify)
             try:
                 with suppress(ConnectionLostError):
-                    reply = node.call(b"CLUSTER", b"SLOTS")
-                    ids = (name for _, _, *nodes in reply for each in nodes for name in each[2:3])
-                    self.identity = min(ids, default=b"").decode()
-                    return _ranges(reply, address[0])
+                    return _ranges(node.call(b"CLUSTER", b"SLOTS"), address[0])
             except ValueError, TypeError, LookupError, AttributeError:
                 raise ProtocolError(f"{node.endpoint}: the reply to CLUSTER SLOTS is malformed") from None
             finally:

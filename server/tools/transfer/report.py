@@ -36,7 +36,7 @@ class Report:
         self.phase = "connecting"
         # "file", "psync", "scan" or "feed".
         self.method = ""
-        self.resumed = False
+        self.resumed = self.has_flushed = False
         self.keys = self.expired = self.functions = self.indexes = self.skipped = 0
         # Commands of the replication stream that were replayed, and keys that were copied again instead.
         self.commands = self.recopied = 0
@@ -112,6 +112,11 @@ class Report:
                 key = entry.key.decode(errors="backslashreplace")
                 problem |= {"database": entry.database, "key": key, "offset": entry.offset}
             self.problems.append(problem)
+
+    def moves(self) -> list[str]:
+        """`moved` as sentences."""
+        text = "the regional keys of {region} in database {database} are now in database {to}"
+        return [text.format(**each) for each in self.moved]
 
     @property
     def ok(self) -> bool:

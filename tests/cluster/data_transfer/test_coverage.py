@@ -37,7 +37,7 @@ def test_regions_share_a_destination_and_the_status_names_the_one_that_is_missin
     cluster.command("r1", 0, "SET", "us:1", "value")
     cluster.must("backup", "shop", "--keep=1", at="r0")
     assert eventually(problems) == [
-        "no recent backup has the keys of bucket us:. Next: run `everwrite backup DEST` at a node of r1"
+        "no recent backup has the keys of bucket us:. Next: run `everwrite backup backups` at a node of r1"
     ]
     assert cluster.tool("backups", "check", "shop")[0] == 1
     assert "deleted" not in cluster.must("backup", "shop", "--keep=1", at="r1")
@@ -76,6 +76,8 @@ def test_jobs_stay_in_their_region_and_an_export_brings_or_names_those_of_the_ot
     assert "left out as those of r0" in cluster.must(*restore, "--allow-inexact", at="r1")
     assert [cluster.command("r1", 0, "LRANGE", key, 0, -1) for key in ("q:mail", "q:pay")] == [[b"second"], [b"third"]]
 
+    own = cluster.must("export", "own.rdb", f"--from={url(cluster.nodes[0])}", "--this-region-only", "--output=json")
+    assert (result_of(own)["keys"], result_of(own)["moved"]) == (1, [])
     cluster.kill(cluster.nodes[2:])
     cluster.command("r1", 0, "SET", "login", 1)
     export = "export", "dump.rdb", f"--from={url(cluster.nodes[0])}", "--output=json"

@@ -95,6 +95,12 @@ def test_a_target_gets_the_view_of_its_region_and_the_jobs_of_the_other(tmp_path
             settings = "buckets.jobs:.scope=regional", "buckets.jobs:.keeper=us-east"
             everwrite("config", "set", *settings, f"--node={HOST}:{lab.port('us-east', 'http')}", cwd=tmp_path)
             eventually(lambda: not copy.exists("jobs:old"))
+            with client(target.port, db=15) as last, client(target.port, db=14) as next_to_last:
+                eventually(lambda: last.exists("jobs:old"), what="the other region's keys are followed")
+                with client(lab.port("eu-west"), db=15) as own:
+                    own.set("mine", 1)
+                    eventually(lambda: (last.keys(), next_to_last.keys()) == ([b"mine"], [b"jobs:old"]))
+                    own.delete("mine")
         east.rpush("jobs:new", "east")
         west.rpush("jobs:new", "west")
         refused = everwrite(*arguments[:2], f"--from={HOST}:{lab.port('us-east')}", cwd=tmp_path, check=False)
@@ -107,3 +113,14 @@ def test_a_target_gets_the_view_of_its_region_and_the_jobs_of_the_other(tmp_path
             assert "database 0 are now in database 15" in everwrite(*arguments, "--verify-only", cwd=tmp_path).stdout
             moved.delete("jobs:new")
             assert "missing in the target" in everwrite(*arguments, "--verify-only", cwd=tmp_path, check=False).stderr
+
+        def enqueue():
+            while not stop.wait(0.05):
+                east.rpush("jobs:new", "late")
+
+        with following(tmp_path, "again", [*arguments, "--flush", "--overwrite"]), ThreadPoolExecutor(1) as pool:
+            stop = threading.Event()
+            pool.submit(enqueue)
+            unfinished = everwrite(*arguments, "--no-verify", cwd=tmp_path, check=False)
+            stop.set()
+        assert (unfinished.returncode, "still being written" in unfinished.stderr) == (1, True), unfinished.stderr

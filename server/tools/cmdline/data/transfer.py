@@ -154,7 +154,7 @@ def import_(
             + f"; {plural(report.expired, 'key')} had expired" * bool(report.expired)
             + f"; {report.skipped:,} SKIPPED" * bool(report.skipped)
         )
-    if options.verify or options.verify_only:
+    if options.verify or options.verify_only or report.verified:
         lines.append(_verification(report))
     _finish(report, output, lines)
 
@@ -176,6 +176,7 @@ def import_(
     "--for", "server", type=click.Choice(list(_FORMATS)),
     help="The server that has to load the file.  [default: the oldest Redis that can hold the data]",
 )  # fmt: skip
+@click.option("--this-region-only", is_flag=True, help="Leave out the regional keys of the other regions.")
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @inexact_option
 @partial(_redis_options, "target")
@@ -205,9 +206,12 @@ def export(
     if path and str(path).startswith(("redis:/", "rediss:/")):
         raise click.UsageError("FILE is a URL; write a server as --to redis://HOST:PORT")
     if path is not None and target is None:
+        this_region_only = live.pop("this_region_only")
         if given := [name for name, value in live.items() if value]:
             raise click.UsageError(f"--{given[0].replace('_', '-')} needs --to instead of FILE")
-        _export_to_file(path, source, server, force, output, allow_inexact)
+        if path.exists() and not force:
+            raise ConfigError(f"{path} exists: add --force to replace it")
+        _export_to_file(path, source, server, output, allow_inexact, this_region_only)
     elif path is None and target is not None:
         if server or force:
             raise click.UsageError("--for and --force are for FILE; --flush replaces the keys of a server")
@@ -239,13 +243,15 @@ def _export_to_server(source: str, target: str, output: str, allow_inexact: bool
     _finish(report, output, lines)
 
 
-def _export_to_file(path: Path, source: str, server: str | None, force: bool, output: str, allow_inexact: bool) -> None:
+def _export_to_file(
+    path: Path, source: str, server: str | None, output: str, allow_inexact: bool, this_region_only: bool
+) -> None:
     from everwrite.server.tools.transfer.exporting import export_file
 
-    if path.exists() and not force:
-        raise ConfigError(f"{path} exists: add --force to replace it")
     with reporting(output, allow_inexact=allow_inexact) as report:
-        version = export_file(_node(source, "--from"), path, _FORMATS.get(server or ""), report)
+        version = export_file(
+            _node(source, "--from"), path, _FORMATS.get(server or ""), report, this_region_only=this_region_only
+        )
     oldest = next(name for name, newest in _FORMATS.items() if newest >= version)
     line = f"exported {_contents(report)} to {path}"
     line += f" (RDB version {version}: {oldest} or later)" + f"; {report.skipped:,} SKIPPED" * bool(report.skipped)
@@ -364,9 +370,7 @@ def _finish(report: Report, output: str, lines: list[str], **more: object) -> No
         details = {"ok": report.ok, "problems": report.problems, "warnings": report.warnings, "gaps": report.gaps}
         click.echo(json.dumps(report.counters() | details | {"moved": report.moved} | more))
     else:
-        for each in report.moved:
-            echo_line("the regional keys of {region} in database {database} are now in database {to}".format(**each))
-        for line in lines:
+        for line in *report.moves(), *lines:
             echo_line(line)
     if not report.ok:
         click.get_current_context().exit(1)

@@ -29,8 +29,18 @@ class ImportLimits:
         for number in capacity.evicting(capacity.limits) if allow_eviction else ():
             report.warn(f"the target may evict imported keys to stay within its {capacity.limits[number].setting}")
 
+    @property
+    def evicting(self) -> list[int]:
+        """The databases whose limit evicts keys; none with `allow_eviction`."""
+        return [] if self._allow_eviction else self._capacity.evicting(self._capacity.limits)
+
     def check(self, entries: Callable[[], Iterable[Entry]], source_bytes: int | None, *, flush: bool) -> None:
         """Raise ConfigError unless the entries fit. They replace their keys, or all keys with `flush`."""
+        if self._capacity.is_blind and not self._allow_eviction:
+            raise ConfigError(
+                "nothing was imported: the cluster may evict keys, and its maxmemory cannot be checked, because the "
+                "user may not run INFO. Give the user +info, or add --allow-eviction"
+            )
 
         def incoming() -> Iterator[tuple[int, list[Incoming]]]:
             now_ms = time.time() * 1000
@@ -48,7 +58,7 @@ class ImportLimits:
 
         A node's count of evictions would not do: it includes other keys, and lacks other shards.
         """
-        evicting = self._watched()
+        evicting = self.evicting
         if not evicting:
             yield entries
             return
@@ -68,18 +78,6 @@ class ImportLimits:
             for database, batch in batches(Entry(*fields) for fields in msgpack.Unpacker(names)):
                 self._report_missing(database, [*batch.values()])
 
-    def counters(self) -> dict[str, int]:
-        """The evictions under each evicting limit at the last look, by the node's run ID and the setting."""
-        return {self._counter_name(number): self._capacity.limits[number].evicted for number in self._watched()}
-
-    def resume(self, counters: dict[str, int]) -> None:
-        """Make the `counters` of an earlier run the baseline of `report_evictions`."""
-        limits = self._capacity.limits
-        for number, limit in limits.items():
-            limits[number] = limit._replace(evicted=counters.get(self._counter_name(number), limit.evicted))
-        if counters.keys() != self.counters().keys() and not self._allow_eviction:
-            self._report.warn("the target's node or limits have changed: only --verify finds keys evicted meanwhile")
-
     def report_evictions(self, databases: Callable[[], Iterable[int]]) -> None:
         """Report if the target has evicted keys under the limits of `databases()` since the last look."""
         risen = set() if self._allow_eviction else self._capacity.look()
@@ -91,12 +89,6 @@ class ImportLimits:
         """Wait until these databases are within their evicting limits, and report a timeout as a failure."""
         if limit := self._capacity.settle(databases):
             self._report.skip(None, f"the target is still above its {limit.setting}, so it may evict keys: raise it")
-
-    def _watched(self) -> list[int]:
-        return [] if self._allow_eviction else self._capacity.evicting(self._capacity.limits)
-
-    def _counter_name(self, database: int) -> str:
-        return f"{self._target.server_info.get('run_id', '')}/{self._capacity.limits[database].setting}"
 
     def _report_missing(self, database: int, entries: list[Entry]) -> None:
         replies = self._target.pipeline([(b"EXISTS", entry.key) for entry in entries], database)

@@ -10,7 +10,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
@@ -20,7 +21,7 @@ from everwrite.server.commands.rdb.redis_bloom import may_have_filters
 from everwrite.server.commands.rdb.values import Entry, RdbError
 from everwrite.server.control.operations.transfer_records import Activity
 from everwrite.server.services.backup.capacity import Capacity
-from everwrite.server.tools.transfer.activity import file_activity, may_have_deleted, was_written
+from everwrite.server.tools.transfer.activity import file_activity, was_written
 from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
 from everwrite.server.tools.transfer.comparison import (
     ONLY_IN_TARGET,
@@ -34,8 +35,8 @@ from everwrite.server.tools.transfer.imports.import_limits import ImportLimits
 from everwrite.server.tools.transfer.imports.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
 from everwrite.server.tools.transfer.imports.replica import PsyncRefused, ReplicaLink
-from everwrite.server.tools.transfer.imports.source import Source
-from everwrite.server.tools.transfer.indexes import IndexTransfer, check_saved_indexes
+from everwrite.server.tools.transfer.imports.source import FailedOver, Source
+from everwrite.server.tools.transfer.indexes import IndexTransfer, check_aliases
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.preflight import (
     check_distinct,
@@ -78,6 +79,7 @@ class Options:
     dry_run: bool = False
     allow_eviction: bool = False
     overwrite: bool = False
+    this_region_only: bool = False
 
 
 def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> None:
@@ -93,7 +95,6 @@ def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> N
             return
         content = file_activity(file)
         with _guarded(target, _name_of(path), content.run_id, options, report) as (registration, guard):
-            check_saved_indexes(_head_of(file).indexes, report)
             _check_files([file], target, guard, lambda: [content], options, report)
             if options.dry_run:
                 return
@@ -109,6 +110,17 @@ def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> N
 
 def import_server(at: Endpoint, to: Endpoint, options: Options, report: Report) -> None:
     """Import from a running server or its whole Redis Cluster, or resume from the checkpoint of an earlier `follow`."""
+    name = str(at)
+    while True:
+        try:
+            _import_server(at, name, to, options, report)
+            return
+        except FailedOver as error:
+            report.notify(f"{error}; continuing there")
+            at, options = error.primary, replace(options, flush=options.flush and not report.has_flushed)
+
+
+def _import_server(at: Endpoint, name: str, to: Endpoint, options: Options, report: Report) -> None:
     with (
         Connection(at, report.notify) as seed,
         Connection(to, report.notify) as ours,
@@ -126,10 +138,15 @@ def import_server(at: Endpoint, to: Endpoint, options: Options, report: Report) 
         if options.verify_only:
             _verify_server(source.keys, target, scope, True, report)
             return
-        with _guarded(target, str(at), source.identity, options, report) as (registration, guard):
+        check_aliases(source.keys.connection, report)
+        with _guarded(target, name, source.identity, options, report) as (registration, guard):
             steps = _ServerImport(source, target, scope, registration, guard, options, report)
-            exclusive = steps.run()
-            if options.verify and not options.dry_run:
+            try:
+                exclusive = steps.run()
+            except ServerError:
+                source.check_primaries()  # a former primary redirects
+                raise
+            if steps.needs_verification and not options.dry_run:
                 _verify_server(source.keys, target, scope, exclusive, report)
             if steps.is_finished:
                 registration.close(steps.copied * report.ok)
@@ -172,7 +189,8 @@ def _verify_file(file: BinaryIO, target: Scanner, exclusive: bool, report: Repor
     reader = open_reader(file, "verifying", report)
     _report_differences(differences(reader.entries(), target, report), exclusive, report)
     verify_libraries(reader.libraries, target, report)
-    check_saved_indexes(reader.indexes, report)
+    for text in sorted(reader.left_out):
+        report.fall_short(text)
 
 
 def _verify_server(source: Scanner, target: Scanner, scope: Scope, exclusive: bool, report: Report) -> None:
@@ -233,7 +251,10 @@ def _check_files(
             "the source has no keys to import, so --flush would only empty the target; nothing was changed. If that "
             "is intended, run FLUSHALL on the target first"
         )
-    libraries = {code for file in files for code in _head_of(file).libraries}
+    heads = [*map(_head_of, files)]
+    for text in sorted({text for head in heads for text in head.left_out}):
+        report.refuse(text)
+    libraries = {code for head in heads for code in head.libraries}
     if options.flush:
         guard.check_start_over()
     else:
@@ -255,6 +276,7 @@ def _flush(target: Scanner, guard: OverwriteGuard, report: Report, own_checkpoin
         target.connection.call(b"DEL", key, database=0)
     with guard.copying():
         target.delete_keys()
+    report.has_flushed = True
 
 
 def _is_unused(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> bool:
@@ -272,16 +294,22 @@ def _is_unused(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> 
 def _load_files(
     files: Sequence[BinaryIO], target: Scanner, guard: OverwriteGuard, empty: bool, options: Options, report: Report
 ) -> list[FileReader]:
-    readers, limits = [], ImportLimits(target.connection, report, options.allow_eviction)
-    with guard.copying():
+    readers, limits = list[FileReader](), ImportLimits(target.connection, report, options.allow_eviction)
+
+    def read() -> Iterator[Iterator[Entry]]:
         for file in files:
-            readers.append(reader := open_reader(file, "loading", report))
-            with limits.confirming(reader.entries()) as entries:
-                # A region can forward the writes of keys that it does not list.
-                absent = empty and not target.connection.residency_warning
-                Loader(target.connection, report, reader).load(entries, guard.check, absent=absent)
+            readers.append(open_reader(file, "loading", report))
+            yield readers[-1].entries(dumps=not limits.evicting)
+
+    # A region can forward the writes of keys that it does not list.
+    empty = empty and not target.connection.residency_warning
+    loader = Loader(target.connection, report, _head_of(files[0]))
+    with guard.copying(), limits.confirming(chain.from_iterable(read())) as entries:
+        loader.load(entries, guard.check, empty=empty, checkpoints=len(target.checkpoints()) if empty else 0)
+    for text in sorted({text for each in readers for text in each.left_out}):
+        report.fall_short(text)
     libraries = dict.fromkeys(code for each in readers for code in each.libraries)
-    Loader(target.connection, report).load_code(libraries, {code for each in readers for code in each.scripts})
+    loader.load_code(libraries, {code for each in readers for code in each.scripts})
     return readers
 
 
@@ -297,6 +325,7 @@ class _ServerImport:
 
     Attributes:
         is_finished: Whether `run` has left nothing to resume.
+        needs_verification: Whether it was asked for, or only a comparison can tell that all data has arrived.
         copied: The servers' counters at a time since which the target has got all of their changes.
     """
 
@@ -312,8 +341,8 @@ class _ServerImport:
     ) -> None:
         self._registration = registration
         self._guard = guard
-        self.is_finished = False
-        self.copied = source.activity()
+        self.is_finished, self.needs_verification = False, options.verify
+        self.copied, self._deletes = source.activity(), source.deletes()
         self._source, self._keys = source, source.keys
         self._scope = scope
         self._limits = ImportLimits(target.connection, report, options.allow_eviction)
@@ -329,6 +358,11 @@ class _ServerImport:
 
     def run(self) -> bool:
         """Returns whether the target holds only the source's keys."""
+        if not (self.copied or self._options.follow or self._options.verify):
+            self._report.refuse(
+                "the source does not count its commands (INFO commandstats), so a client that still writes to it would "
+                "go unnoticed: give its user +info, or add --verify"
+            )
         with ExitStack() as stack:
             position = self._by_psync([stack.enter_context(self._link_to(each)) for each in self._source.servers])
         position = position or self._by_scan()
@@ -349,8 +383,9 @@ class _ServerImport:
             )
         elif self._report.resumed and (self._has_deleter or was_written(self.copied, activity)):
             self._report.fail(
-                "the source is still being written, so the cut-over is unfinished: stop its writers (CLIENT LIST shows "
-                f"them), and repeat the command. To do without their writes, {self._how_to_cancel()}"
+                "the source is still being written, or has restarted, so the cut-over is unfinished: stop its writers "
+                f"(CLIENT LIST shows them), and repeat the command. To do without their writes, "
+                f"{self._how_to_cancel()}"
             )
         else:
             if was_written(self.copied, activity):
@@ -358,8 +393,14 @@ class _ServerImport:
                     "the source is still being written, and the target lacks its writes since the copy began: for a "
                     f"cut-over, stop the writers and repeat the command{' with --flush' * position.exclusive}"
                 )
-            elif may_have_deleted(self.copied, activity) and not (self._report.resumed or self._options.verify):
-                self._report.warn("the replica has lost keys since the copy began: --verify-only tells if they expired")
+            elif not self._report.resumed and self._source.deletes() != self._deletes:
+                # Verification tells deletes from expiry, but ignores the extra keys of a target that was in use.
+                self.needs_verification = True
+                if not position.exclusive:
+                    self._report.fall_short(
+                        "the replica has deleted or expired keys since the copy began: to tell which, name its "
+                        "primary, or run the import with --follow first"
+                    )
             self._checkpoint.remove()
             self.is_finished = True
         return position.exclusive
@@ -379,17 +420,13 @@ class _ServerImport:
 
         `step` returns the number of changes that expiry cannot have caused, at least from its second call on.
         """
-        self.copied, started = self._source.activity(), time.monotonic()
+        self.copied, deletes, started = self._source.activity(), self._source.deletes(), time.monotonic()
         step()
-        if self._options.follow:
-            return
-        if not self.copied:
-            self._report.warn("the source does not count its commands, so check yourself that its writers have stopped")
+        if self._options.follow or not self.copied:
             return
         time.sleep(max(started + QUIET_SECONDS - time.monotonic(), 0))
-        activity = self._source.activity()
         # A replica's counters do not tell expiry from deletes, but the target's TTLs do.
-        self._has_deleter = may_have_deleted(self.copied, activity) and step() > 0
+        self._has_deleter = self._source.deletes() != deletes and step() > 0
 
     def _plan_copy(self, *, scans: bool) -> Position:
         """The position that a full copy begins at. Raises ConfigError if the target does not allow one."""
@@ -412,21 +449,17 @@ class _ServerImport:
     def _source_databases(self) -> list[int]:
         return [int(name[2:]) for each in self._source.servers for name in each.connection.info(b"keyspace")] or [0]
 
-    def _report_evictions(self, position: Position) -> None:
+    def _report_last_evictions(self) -> None:
+        databases = self._source_databases()
+        if {*databases} & {*self._limits.evicting}:
+            self._limits.await_evictions(databases)
+            # A node counts only its own evictions, and only since its start.
+            self.needs_verification |= not self._options.follow
         self._limits.report_evictions(self._source_databases)
-        position.evicted = self._limits.counters()
-
-    def _report_last_evictions(self, position: Position) -> None:
-        if self._limits.counters():
-            self._limits.await_evictions(self._source_databases())
-            if not self._options.verify:
-                self._report.warn("evictions were counted on one node: in a sharded region, check with --verify-only")
-        self._report_evictions(position)
 
     def _begin_copy(self, position: Position) -> None:
         has_checkpoint = self._options.follow or self._checkpoint.found is not None
         self._guard.begin(flush=self._options.flush, checkpoint=str(self._checkpoint) * has_checkpoint)
-        position.evicted = self._limits.counters()
         # Before the flush, so that no earlier position survives a part of it.
         if has_checkpoint:
             self._checkpoint.save(position)
@@ -455,10 +488,8 @@ class _ServerImport:
     def _begin_following(self, lag: Lag) -> None:
         self._report.begin("following", lag=lag)
         self._report.notify("following the source; Ctrl-C catches up and stops, a second one stops at once")
-        self._target.connection.patience_seconds = math.inf
-        # A shard that stays down has a new primary at another address.
-        if not self._keys.connection.in_cluster_mode:
-            self._keys.connection.patience_seconds = math.inf
+        for each in self._target, *self._source.servers:
+            each.connection.patience_seconds = math.inf
         self._options.on_following()
 
     def _request(self, link: ReplicaLink, server: Scanner, resumable: Position | None = None) -> bool | None:
@@ -489,7 +520,6 @@ class _ServerImport:
         if found and found.state == "psync" and all(map(self._request, links, servers, found.streams, strict=True)):
             for each in servers:
                 check_readable(each, follow=True)
-            self._limits.resume(found.evicted)
             self._resume(position := found)
             for link in links:
                 link.start()
@@ -529,10 +559,10 @@ class _ServerImport:
                 wait_seconds = 0 if is_busy else _WAIT_SECONDS / len(followers)
                 is_busy = sum(each.advance(wait_seconds) for each in followers) > 0
             self._source.check_primaries()
-            self._report_evictions(position)
+            self._limits.report_evictions(self._source_databases)
         self._report.begin("catching up", lag=lag)
         self._catch_up(catch_up)
-        self._report_last_evictions(position)
+        self._report_last_evictions()
         position.skipped = self._report.skipped
         self._checkpoint.save(position)
 
@@ -643,7 +673,7 @@ class _ServerImport:
                 started = self._repair(position)
         report.begin("catching up", lag=lag)
         self._catch_up(catch_up)
-        self._report_last_evictions(position)
+        self._report_last_evictions()
         return position
 
     def _repair(self, position: Position) -> float:
@@ -666,7 +696,7 @@ class _ServerImport:
             with self._guard.writing([(database, key) for key in batch], deleted=deleted, later=rest):
                 self._loader.replace(batch.values())
             self._report.recopied += len(batch)
-        self._report_evictions(position)
+        self._limits.report_evictions(self._source_databases)
         wanted, present = self._keys.libraries(), self._target.libraries()
         if wanted != present:
             self._loader.load_code(wanted.values())

@@ -18,7 +18,7 @@ from everwrite.server.commands.rdb.redis_bloom import NOT_CONVERTIBLE
 from everwrite.server.commands.rdb.values import Entry, RdbError, Stream
 from everwrite.server.tools.transfer.connection import Connection, Words
 from everwrite.server.tools.transfer.imports.replay import logged_commands
-from everwrite.server.tools.transfer.indexes import DEFINES_INDEX, check_saved_indexes
+from everwrite.server.tools.transfer.indexes import DEFINES_INDEX
 from everwrite.server.tools.transfer.loader import ARGUMENT_BYTES_MAX, Loader
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
@@ -44,7 +44,8 @@ class LogReplay:
         loader = Loader(self._scratch.connection, self._report, base)
         loader.replace(base.entries())
         loader.load_code(base.libraries, base.scripts)
-        check_saved_indexes(base.indexes, self._report)
+        for text in sorted(base.left_out):
+            self._report.refuse(text)
         major = base.auxiliary.get(b"redis-ver", b"")[:4].partition(b".")[0]
         self._source_major = int(major) if major.isdigit() else 0
 

@@ -105,7 +105,8 @@ class OverwriteGuard:
         earlier, survey, target = self._registration.earlier, self._registration.survey, self._target
         started = self._registration.clock()
         # A region can forward the writes of keys that it does not list.
-        if self._overwrite or not (earlier or target.connection.residency_warning or next(target.key_batches(), None)):
+        has_keys = target.connection.residency_warning or next(target.key_batches(), None)
+        if not (self._copies if self._overwrite else earlier or has_keys):
             return
         # While the source is as it was, the cluster has made any difference.
         is_same_place = earlier and survey and earlier.region == survey.region and not self._was_flushed
@@ -115,7 +116,8 @@ class OverwriteGuard:
         with KeySet() as seen:
             for database, batch in batches(entries()):
                 if target.connection.has_database(database):
-                    self._compare(database, batch, written, different if compares else None)
+                    if not self._overwrite:
+                        self._compare(database, batch, written, different if compares else None)
                     seen.add_new(database, batch if self._copies else ())
             compares = compares and is_unchanged(peers, source())
             self._refuse(different if compares else written, "nothing was imported")
@@ -151,11 +153,7 @@ class OverwriteGuard:
         for database, listed in self._target.key_batches() if self._copies else ():
             keys = seen.add_new(database, listed)
             for key, stamp in zip(keys, self._last_writes(database, keys), strict=True):
-                if self._is_older(database, key, stamp):
-                    # The cluster was in use, so an application may have written the others during the copy.
-                    self._report.warn("any keys that the source has deleted since its last import stay")
-                    return
-                if 0 < stamp <= self._values_until:
+                if 0 < stamp <= self._values_until and not self._is_older(database, key, stamp):
                     leftovers.add(Entry(database, key, None))
         if leftovers:
             self._report.refuse(

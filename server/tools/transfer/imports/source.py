@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError
 from everwrite.server.control.operations.transfer_records import Activity
-from everwrite.server.tools.transfer.activity import activity_of
-from everwrite.server.tools.transfer.connection import Connection
+from everwrite.server.tools.transfer.activity import activity_of, replica_deletes
+from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.redis_cluster import ClusterScanner, Primaries, Shard
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import own_slots
 
-__all__ = ["RESHARDED", "Source"]
+__all__ = ["RESHARDED", "FailedOver", "Source"]
 
 RESHARDED = "the Redis Cluster is being resharded, so keys may be missing: afterwards start over with --flush"
+
+
+class FailedOver(ServerError):
+    """A shard has the new `primary`."""
+
+    def __init__(self, old: Endpoint, primary: Endpoint) -> None:
+        super().__init__(f"{old} has failed over to {primary}")
+        self.primary = primary
 
 
 class Source:
@@ -30,17 +39,20 @@ class Source:
     def __init__(self, seed: Connection, report: Report) -> None:
         self.keys = Scanner(seed, report)
         self.identity, self.layout = seed.server_info.get("run_id", ""), 0
-        self._seed, self._primaries = seed, Primaries(seed, Shard)
+        self._seed, self._primaries = seed, Primaries(seed, partial(Shard, on_retry=self.check_primaries))
         # A second view, since a refresh closes the connections.
         self._watched = Primaries(seed)
         if seed.in_cluster_mode:
             try:
                 self._primaries.refresh()
+                self._watched.refresh()  # learns of the other nodes, in case the seed is lost
             except ConnectionLostError as error:
                 raise ConfigError(f"{error}, so the import would lack keys; nothing was changed") from None
             shards = self._primaries.all
             self.keys = ClusterScanner(shards[0], self._primaries, report)
-            self.identity, self.layout = self._primaries.identity, self._primaries.layout * (len(shards) > 1)
+            # CLUSTER SLOTS would leave out nodes that have failed, or have only just become replicas.
+            self.identity = min(seed.call(b"CLUSTER", b"NODES").splitlines()).partition(b" ")[0].decode()
+            self.layout = self._primaries.layout * (len(shards) > 1)
         self.servers = self.keys.servers()
         if self._is_migrating():
             self.close()
@@ -49,14 +61,19 @@ class Source:
     def close(self) -> None:
         """Close the connections to the primaries."""
         self._primaries.close()
+        self._watched.close()
 
     def activity(self) -> list[Activity]:
         """That of each server; none unless all of them count their commands."""
         found = [activity_of(each.connection) for each in self.servers]
         return [*filter(None, found)] if all(found) else []
 
+    def deletes(self) -> int:
+        """Those that `activity` leaves out. The servers of a Redis Cluster are primaries."""
+        return 0 if self._seed.in_cluster_mode else replica_deletes(self._seed)
+
     def check_primaries(self) -> None:
-        """Raise ServerError if slots have moved, or a primary has been replaced."""
+        """Raise ServerError if slots have moved, and FailedOver if a primary has been replaced."""
         if not self._seed.in_cluster_mode:
             return
         with suppress(ConnectionLostError):  # the shards' own connections report an outage
@@ -64,8 +81,9 @@ class Source:
             if self._watched.layout != self._primaries.layout:
                 raise ServerError(RESHARDED)
             for old, new in zip(self._primaries.all, self._watched.all, strict=True):
-                if str(old.endpoint) != str(new.endpoint):
-                    raise ServerError(f"{old.endpoint} has failed over to {new.endpoint}: repeat the command to resume")
+                # The node that was asked may have a stale view, so the new primary has to confirm it.
+                if str(old.endpoint) != str(new.endpoint) and own_slots(new) != frozenset():
+                    raise FailedOver(old.endpoint, new.endpoint)
 
     def check_settled(self) -> None:
         """As `check_primaries`, and also if a slot is moving: its keys may have been on neither side of a copy."""

@@ -133,6 +133,12 @@ class Mirror:
             if reason := failure_of(words, reply):
                 self._report.skip(entry_of(key), reason)
 
+    def restate(self, keys: Iterable[bytes]) -> None:
+        """Make keys of the target equal to the source's, whatever the feed has said of them."""
+        self._feed.restate(keys)
+        while not self.advance():
+            pass
+
     def stop(self, differing: Iterable[bytes] = ()) -> None:
         """Save the checkpoint, with keys that the next run has to copy again."""
         self._feed.restate(differing)
@@ -212,6 +218,8 @@ class Mirror:
         database, keys = next(batches, (0, []))
         if not keys:
             self._sweep = None
+        if database in self._position.moved:
+            return
         covered = [key for key in keys if database < DATABASES and self.scope.has(database, key)]
         if len(covered) < len(keys):
             self._report.fall_short(

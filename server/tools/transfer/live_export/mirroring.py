@@ -7,25 +7,26 @@ import sqlite3
 import time
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES
-from everwrite.errors import ConnectionLostError, StorageError
+from everwrite.crdt.database_keys import DATABASES
+from everwrite.errors import ConnectionLostError, ServerError, StorageError
 from everwrite.server.commands.rdb import hyperloglog
 from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.commands.types.form_table import commands_of, event_name_of, type_of
 from everwrite.server.commands.types.hashes.form import NO_FIELD_TTLS
 from everwrite.server.common.placement.residency import left_out
-from everwrite.server.common.settings.coverage import name_gaps
 from everwrite.server.control.operations.transfer_records import Activity
 from everwrite.server.tools.transfer.all_regions import AllRegions
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
-from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, batches, server_differences, verify_libraries
+from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, difference, server_differences, verify_libraries
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.imports import importing
 from everwrite.server.tools.transfer.imports.importing import Options
 from everwrite.server.tools.transfer.indexes import IndexTransfer
+from everwrite.server.tools.transfer.key_set import KeySet
 from everwrite.server.tools.transfer.live_export.mirror import Mirror
 from everwrite.server.tools.transfer.live_export.mirror_cluster import ClusterTarget
 from everwrite.server.tools.transfer.live_export.mirror_feed import feed_key
@@ -58,6 +59,8 @@ _UPKEEP_SECONDS: Final = 2.0
 # after a poll is a multiple of its duration.
 _INDEX_PAUSE_FACTOR: Final = 50
 _INDEX_PAUSE_SECONDS_MAX: Final = 60.0
+# The same holds for a comparison of the other regions' keys, which the feed does not have.
+_REGIONS_PAUSE_FACTOR: Final = 10
 _RECOPIED_MAX: Final = 10_000
 
 
@@ -102,22 +105,21 @@ class _ServerExport:
         # The libraries that each server of the target has got, and its process at the time.
         self._copied = WeakKeyDictionary[Connection, tuple[dict[bytes, bytes], int]]()
         self._indexes: IndexTransfer | None = None
-        self._indexes_due = 0.0
+        self._indexes_due = self._regions_due = 0.0
+        self._has_all_regions = True
         self._registration: Registration | None = None
         for each in source, *self._copy.servers():
             check_readable(each)
 
     def survey(self) -> Scope:
-        """Refuse to leave keys out, and unless it only follows, find those of the other regions."""
+        """Refuse to leave keys out, and find those of the other regions."""
         report = self._report
         if (coverage := await_coverage(self._source.connection, report, is_export=True)) is None:
             return Scope()
         if restricted := left_out(coverage.residency, coverage.region):
             report.refuse(restricted)
-        if not self._options.follow:
-            self._source.add_others(coverage, self._target.databases)
-        elif regional := [gap for gap in coverage.gaps() if gap.instance != ALL_REGIONS]:
-            report.warn(f"the keys of {name_gaps(regional)} are not followed: the run without --follow copies them")
+        if not self._options.this_region_only:
+            self._has_all_regions = self._source.add_others(coverage, self._target.databases, report.refuse)
         return Scope(coverage=coverage)
 
     def run(self, index: MirrorIndex, registration: Registration) -> bool:
@@ -150,8 +152,11 @@ class _ServerExport:
             self._follow(mirror)
             mirror.await_source()
         self._catch_up(mirror)
+        if options.follow:
+            self._follow_other_regions(mirror)
+        else:
+            report.keys += self._copy_other_regions(mirror)
         writes, caught_up_at = mirror.writes, time.monotonic()
-        self._copy_other_regions(mirror)
         differing = self.verify(mirror.scope) if options.verify else []
         is_live = not options.follow and self._is_still_written(mirror, writes, caught_up_at)
         if earlier_skipped and not options.verify:
@@ -162,7 +167,7 @@ class _ServerExport:
                 f"them, delete {checkpoints} in the target"
             )
         if options.follow or report.different or mirror.scope.is_behind or is_live:
-            mirror.stop(differing)
+            mirror.stop(key for key in differing if key[0] not in mirror.position.moved)
             report.notify(
                 f"the target keeps its checkpoint in {checkpoints}. Run the same command"
                 f"{' without --flush' * options.flush} to resume. To cut over, stop the writers and run it "
@@ -177,23 +182,41 @@ class _ServerExport:
         if self._registration:
             self._registration.progress.peers = [Activity(*each) for each in self._target.watch.expected.items()]
 
-    def _copy_other_regions(self, mirror: Mirror) -> None:
-        """Replace the copies of their regional keys. A run that follows only deletes those of an earlier one."""
-        source, position = self._source, mirror.position
-        position.moved = sorted({*position.moved, *source.moved})
-        for database, keys in self._copy.key_batches([n for n in position.moved if not source.has_own_keys(n)]):
-            mirror.write_aside({feed_key(database, key): [(b"UNLINK", key)] for key in keys})
-        position.moved = sorted(source.moved)
-        for database, batch in batches(source.entries(position.moved)):
-            held = [entry for entry in batch.values() if self._holds(entry)]
-            mirror.write_aside(
-                {
-                    feed_key(database, each.key): commands_of(each.key, value, each.expiry_ms)
-                    for each in held
-                    if (value := each.value) is not None
-                }
-            )
-            self._report.keys += len(held)
+    def _copy_other_regions(self, mirror: Mirror) -> int:
+        """Bring the copies of their regional keys up to date, and return how many have changed."""
+        source, changed = self._source, 0
+        # These may be the only copies of a lost region's keys.
+        if not self._has_all_regions and not {*mirror.position.moved} <= source.moved.keys():
+            return 0
+        given_up = [number for number in mirror.position.moved if number not in source.moved]
+        for database, keys in chain(self._copy.key_batches(given_up), source.key_batches(given_up)):
+            mirror.restate(feed_key(database, key) for key in keys)
+        mirror.position.moved = moved = sorted(source.moved)
+        with KeySet() as seen:
+            for database, listed in chain(source.key_batches(moved), self._copy.key_batches(moved)):
+                keys, commands = seen.add_new(database, listed), {}
+                for entry, copy in zip(source.read(database, keys), self._copy.read(database, keys), strict=True):
+                    key, value = entry.key, entry.value
+                    if (value is None or self._holds(entry)) and difference(entry, copy, int(time.time() * 1000)):
+                        written = [] if value is None else commands_of(key, value, entry.expiry_ms)
+                        commands[feed_key(database, key)] = [(b"UNLINK", key), *written]
+                if commands:
+                    mirror.write_aside(commands)
+                changed += len(commands)
+        return changed
+
+    def _follow_other_regions(self, mirror: Mirror) -> None:
+        """A region that cannot be read must not stop the export."""
+        report, coverage, started = self._report, mirror.scope.coverage, time.monotonic()
+        try:
+            if coverage and not self._options.this_region_only:
+                self._has_all_regions = self._source.add_others(coverage, self._target.databases, report.warn)
+            report.recopied += self._copy_other_regions(mirror)
+        except (ConnectionLostError, ServerError) as error:
+            report.warn(f"the copies of other regions' keys are stale until they can be read again: {error}")
+        for text in report.moves():
+            report.warn(text)
+        self._regions_due = time.monotonic() + (time.monotonic() - started) * _REGIONS_PAUSE_FACTOR
 
     def _is_still_written(self, mirror: Mirror, writes: int, caught_up_at: float) -> bool:
         """Whether the cut-over has to be repeated."""
@@ -202,7 +225,7 @@ class _ServerExport:
             time.sleep(max(caught_up_at + importing.QUIET_SECONDS - time.monotonic(), 0))
         while not mirror.advance():
             pass
-        if mirror.writes == writes:
+        if mirror.writes == writes and not self._copy_other_regions(mirror):
             return False
         text = "the cluster is still being written: stop the writers in all regions, and repeat the command"
         (report.fail if report.resumed else report.fall_short)(text)
@@ -213,6 +236,7 @@ class _ServerExport:
         patience_seconds = source.patience_seconds
         source.patience_seconds = target.patience_seconds = math.inf
         self._catch_up(mirror)
+        self._follow_other_regions(mirror)
         self._options.on_following()
         self._report.notify("following the source; Ctrl-C catches up and stops, a second one stops at once")
         while not stop.is_set():
@@ -223,6 +247,8 @@ class _ServerExport:
             # The next transaction finds the new primary.
             with suppress(ConnectionLostError):
                 self._upkeep(mirror.position, periodic=True)
+            if time.monotonic() >= self._regions_due:
+                self._follow_other_regions(mirror)
         source.patience_seconds = target.patience_seconds = patience_seconds
 
     def _catch_up(self, mirror: Mirror) -> None:

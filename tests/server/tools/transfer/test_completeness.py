@@ -51,8 +51,12 @@ def test_a_failover_during_a_scan_loses_nothing(transfer, tmp_path, monkeypatch,
         if resumes:
             with transfer.following(scan=True):
                 pass
-        fail_over(monkeypatch, transfer, command, replica.port)
-        assert transfer.from_server(scan=True).keys == (0 if resumes else 801)
+        with monkeypatch.context() as patch:
+            fail_over(patch, transfer, command, replica.port)
+            assert transfer.from_server(scan=True).keys == (0 if resumes else 801)
+        if resumes:  # the other server may have had writes
+            assert "or has restarted" in transfer.messages[-1]
+            assert transfer.from_server(scan=True).ok
     assert any("scanning again" in each for each in transfer.messages)
     transfer.run("dbsize / scard set")
 
@@ -134,10 +138,19 @@ def test_evictions_between_runs_are_a_failure(transfer):
     with transfer.following() as report:
         pass
     assert report.ok
-    assert "counted on one node" in report.warnings[-1]
     run(transfer.ours, [["config", "set", "maxmemory", 5000]])
     eventually(lambda: not decode(transfer.ours.ask("exists", "key")))
-    assert "has evicted keys" in transfer.from_server().problems[0]["reason"]
+    assert [(each["key"], each["reason"]) for each in transfer.from_server().problems] == [
+        ("key", "missing in the target")
+    ]
+
+
+def test_a_user_who_cannot_see_the_limits_is_refused(transfer, monkeypatch):
+    monkeypatch.setattr(capacity.Capacity, "info", lambda *_: {})
+    run(transfer.theirs, [["set", "key", 1]])
+    with pytest.raises(ConfigError, match=r"may evict keys.* \+info"):
+        transfer.from_server()
+    assert transfer.from_server(allow_eviction=True).keys == 1
 
 
 def test_a_target_that_stays_above_its_limit_is_a_failure(transfer, monkeypatch):

@@ -52,7 +52,9 @@ def test_the_file_of_a_real_server_is_imported(transfer, name):
 
 def test_foreign_types_are_reported_with_key_and_offset(transfer):
     path = FILES / "redis-8.8-foreign.rdb"
-    report = transfer.from_file(path)
+    with pytest.raises(ConfigError, match=r"XADD IDMP are not imported\. Nothing was changed"):
+        transfer.from_file(path)
+    report = transfer.from_file(path, allow_inexact=True)
     assert not report.ok
     assert {each["key"]: each["reason"] for each in report.problems} == {
         "vectors": "the module type vectorset is not supported",
@@ -186,7 +188,9 @@ def test_the_commands(transfer, tmp_path, monkeypatch):
     for name in ("signal.signal", "gc.set_threshold"):
         monkeypatch.setattr(name, lambda *arguments: None)
     url, out = f"redis://{transfer.target}", str(tmp_path / "out.rdb")
-    result = CliRunner().invoke(commands.import_, [str(FILES / "redis-8.8-foreign.rdb"), "--to", url, "--output=json"])
+    result = CliRunner().invoke(
+        commands.import_, [str(FILES / "redis-8.8-foreign.rdb"), "--to", url, "--output=json", "--allow-inexact"]
+    )
     assert (result.exit_code, json.loads(result.stdout)["skipped"]) == (1, 2)
     result = CliRunner().invoke(commands.export, [out, "--from", url])
     assert (result.exit_code, result.stdout.partition(" to ")[0]) == (0, "exported 1 key and 0 function libraries")

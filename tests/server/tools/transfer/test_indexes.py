@@ -19,7 +19,7 @@ from everwrite.server.tools.transfer.exporting import export_file
 from everwrite.server.tools.transfer.imports.follower import Follower
 from everwrite.server.tools.transfer.imports.importing import Options, import_file, import_server
 from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
-from everwrite.server.tools.transfer.indexes import IndexTransfer
+from everwrite.server.tools.transfer.indexes import IndexTransfer, check_aliases
 from everwrite.server.tools.transfer.live_export.mirroring import export_server
 from everwrite.server.tools.transfer.registration import Registration
 from everwrite.server.tools.transfer.report import Report
@@ -164,11 +164,16 @@ def test_the_aliases_of_redis_are_copied_if_it_lists_them(source, target, interc
         source.server_info["redis_version"] = release
         transfer = IndexTransfer(source, [target], report := Report(print))
         followed[:] = transfer.copy(followed, exclusive=False)
-        assert report.ok
         aliases = IndexClient(target.pipeline).describe(IndexName(0, b"rich")).aliases
-        return aliases, any("aliases" in each for each in report.warnings), transfer.covers(b"FT._ALIASDELIFX")
+        return (
+            aliases,
+            any("aliases" in each["reason"] for each in report.problems),
+            transfer.covers(b"FT._ALIASDELIFX"),
+        )
 
     assert follow("8.8.0") == ((), True, False)
+    with pytest.raises(ConfigError, match=r"any aliases of search indexes are left out.* Nothing was changed"):
+        check_aliases(source, Report(print))
     assert follow("8.10.0") == ((b"old", b"spare"), False, True)
     replies[b"FT.ALIASLIST"] = ErrorReply("NOPERM")
     assert follow("8.10.0") == ((b"old", b"spare"), True, True)

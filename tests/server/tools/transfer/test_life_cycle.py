@@ -8,6 +8,7 @@ import pytest
 
 from everwrite.bindings.explain import forgotten_updates
 from everwrite.errors import ConfigError, ServerError
+from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.control.operations import forgotten_deletes
 from everwrite.server.tools.transfer import registration
 from everwrite.server.tools.transfer.connection import Connection
@@ -302,12 +303,15 @@ def test_a_key_from_before_the_import_is_spared_when_the_source_creates_it_later
     assert decode(pair.ours.ask("lrange", "live", 0, -1)) == [b"ours"]
 
 
-def test_a_repeated_import_does_not_keep_what_the_source_has_deleted(pair):
+@pytest.mark.parametrize("way", ["plain", "overwrite", "in use"])
+def test_a_repeated_import_does_not_keep_what_the_source_has_deleted(pair, way):
+    if way == "in use":
+        pair.app("set mine 1")
     pair.old(SHOP)
     pair.from_server()
     pair.old("del login")
     with pytest.raises(ConfigError, match=r"no longer has 1 key of its last import, such as key 'login'.* --flush"):
-        pair.from_server()
+        pair.from_server(overwrite=way == "overwrite")
     assert pair.from_server(flush=True, verify=True).ok
     assert pair.ours.ask("exists", "login") == b":0\r\n"
 
@@ -409,6 +413,27 @@ def test_the_first_copy_spares_a_key_that_is_written_meanwhile(pair, monkeypatch
     with pytest.raises(ConfigError, match=f"such as key '{key}'"):
         pair.from_server()
     assert decode(pair.ours.ask("get", key)) == b"7"
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_an_empty_target_is_checked_by_key_once_it_has_another_clients_key(pair, is_written):
+    def entries():
+        for number in range(12 * 4096):
+            if is_written and number == 6 * 4096:
+                pair.app("set mine 1")
+            yield Entry(0, b"%d" % number, b"v")
+
+    checked = set()
+    with Connection(pair.target, print) as target:
+        Loader(target, Report(print)).load(entries(), lambda found: checked.update(found[0][1]), empty=True)
+    assert (b"0" in checked, b"%d" % (5 * 4096) in checked, b"%d" % (11 * 4096) in checked) == (True, False, is_written)
+    assert decode(pair.ours.ask("dbsize")) == 12 * 4096 + is_written
+
+
+def test_a_key_that_is_refused_costs_no_other_key_of_its_command(pair):
+    pair.old(f"mset a 1 b 2 {'k' * 70_000} 3")
+    report = pair.from_server()
+    assert (report.keys, report.skipped, decode(pair.ours.ask("mget", "a", "b"))) == (2, 1, [b"1", b"2"])
 
 
 def test_a_long_import_forgets_its_oldest_writes_without_a_false_alarm(pair, monkeypatch):

@@ -2,11 +2,13 @@
 
 import dataclasses
 import json
+import re
 from contextlib import ExitStack
 
+import psutil
 import pytest
 
-from everwrite.errors import AuthenticationError, ConfigError, ServerError
+from everwrite.errors import AuthenticationError, ConfigError
 from everwrite.server.tools.transfer.imports import importing
 from tests.server.tools.transfer.conftest import Transfer, local
 from tests.server.tools.transfer.live_export.test_mirror_cluster import Cluster
@@ -124,23 +126,24 @@ def test_resharding_is_refused_or_ends_the_import(pair, cluster):
 
 
 @pytest.mark.soak
-def test_it_resumes_after_a_failover(pair, cluster):
+@pytest.mark.parametrize("scan", [False, True])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_it_goes_on_after_a_failover(pair, cluster, scan, is_killed):
     replica, primary = cluster.add(), cluster.ids()[1]
     eventually(lambda: replica.ask("cluster", "replicate", primary) == b"+OK\r\n")
     eventually(lambda: b"master_link_status:up" in replica.ask("info", "replication"))
     eventually(lambda: all(b"slave" in each.ask("cluster", "nodes") for each in cluster.peers))
-
-    def fail_over():
-        with pair.following():
-            write(cluster, "rpush {a}jobs 2")
-            eventually(lambda: decode(replica.ask("role"))[4] == decode(cluster.peers[1].ask("role"))[1])
-            run(replica, [["cluster", "failover", "takeover"]])
-            eventually(pair.running.done)
-
-    with pytest.raises(ServerError, match=r"has failed over to .* repeat the command"):
-        fail_over()
-    eventually(lambda: b"role:slave" in cluster.peers[1].ask("info", "replication"))
-    run(replica, [["rpush", "{a}jobs", 3]])
-    report = pair.from_server(verify=True)
+    pair.source = local(cluster.servers[1].port)
+    with pair.following(scan=scan, flush=True):
+        write(cluster, "rpush {a}jobs 2")
+        eventually(lambda: decode(replica.ask("role"))[4] == decode(cluster.peers[1].ask("role"))[1])
+        if is_killed:
+            psutil.Process(int(re.search(rb"process_id:(\d+)", cluster.peers[1].ask("info", "server"))[1])).kill()
+        run(replica, [["cluster", "failover", "takeover"]])
+        eventually(lambda: replica.ask("rpush", "{a}jobs", 3) == b":3\r\n")
+        eventually(lambda: pair.ours.ask("llen", "{a}jobs") == b":3\r\n")
+    assert any("has failed over to" in each for each in pair.messages)
+    pair.source = local(cluster.servers[0].port)
+    report = pair.from_server(scan=scan, verify=True)
     assert (report.resumed, report.problems) == (True, [])
     assert decode(pair.ours.ask("lrange", "{a}jobs", 0, -1)) == [b"1", b"2", b"3"]

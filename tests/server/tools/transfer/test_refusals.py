@@ -39,7 +39,7 @@ def test_a_refusal_ends_the_import_before_it_writes(transfer, rules, flag, messa
     fill(transfer.theirs)
     run(transfer.ours, [["set", "mine", 1]])
     with restricted(transfer, *rules.split()), pytest.raises(AuthenticationError, match=message):
-        transfer.from_server(**{flag: True})
+        transfer.from_server(allow_inexact=True, **{flag: True})
     assert decode(transfer.ours.ask("keys", "*")) == [b"mine"]
 
 
@@ -142,7 +142,9 @@ def test_a_high_database_is_reported_also_without_info(transfer, tmp_path):
     with redis_server(tmp_path, "--databases", "50") as redis, Transfer(transfer.host, redis) as pair:
         run(pair.theirs, [["select", 49], ["set", "far", 1]])
         with restricted(pair, "-info"):
-            assert [each["key"] for each in pair.from_server(scan=True).problems] == ["far"]
+            with pytest.raises(ConfigError, match=r"does not count its commands.* add --verify"):
+                pair.from_server(scan=True)
+            assert [each["key"] for each in pair.from_server(scan=True, allow_inexact=True).problems] == ["far"]
 
 
 def test_a_sentinel_is_no_source(transfer, tmp_path):

@@ -8,6 +8,7 @@ from everwrite.errors import ConfigError
 from everwrite.server.tools.transfer.activity import is_write
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.imports.source import Source
+from everwrite.server.tools.transfer.loader import Loader
 from tests.server.tools.transfer.conftest import SOURCE_OPTIONS, Transfer, local
 from tests.server.tools.transfer.samples import run
 from tests.server.tools.transfer.test_versions import PROGRAMS
@@ -41,7 +42,7 @@ def test_only_a_real_write_holds_up_the_cut_over(shared_host, servers, monkeypat
         offset = decode(primary.ask("role"))[1]
         eventually(lambda: decode(pair.theirs.ask("role"))[4] >= offset)
 
-    def activity(source):
+    def deletes(source):
         if next(calls) == 2:  # at the end of the quiet second
             eventually(lambda: primary.ask("exists", "brief") == primary.ask("hexists", "cart", "brief") == b":0\r\n")
             write(change)
@@ -54,11 +55,26 @@ def test_only_a_real_write_holds_up_the_cut_over(shared_host, servers, monkeypat
         with pair.following(scan=scan):
             pass
         write("set brief 1 px 300 / hpexpire cart 300 fields 1 brief")
-        real, calls = Source.activity, itertools.count()
-        monkeypatch.setattr(Source, "activity", activity)
+        real, calls = Source.deletes, itertools.count()
+        monkeypatch.setattr(Source, "deletes", deletes)
         problems = pair.from_server(scan=scan).problems
         assert ["still being written" in each["reason"] for each in problems] == [True] * (not is_finished)
         assert pair.from_server(scan=scan, verify=True).problems == []
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_a_delete_during_a_plain_copy_is_a_failure(shared_host, servers, monkeypatch, is_in_use):
+    def write(script):
+        run(primary, commands_of(script))
+        eventually(lambda: decode(pair.theirs.ask("role"))[4] >= decode(primary.ask("role"))[1])
+
+    (primary, replica), load_code = servers, Loader.load_code
+    with Transfer(shared_host, replica) as pair:
+        run(pair.ours, [["flushall"], *[["set", "mine", 1]] * is_in_use])
+        write("flushall / mset login ada cart tea")
+        monkeypatch.setattr(Loader, "load_code", lambda *args: (write("del login"), load_code(*args)))
+        [problem] = pair.from_server().problems
+        assert ("has deleted or expired keys" if is_in_use else "only in the target") in problem["reason"]
 
 
 def test_a_replica_without_its_primary_is_refused(shared_host, tmp_path):
