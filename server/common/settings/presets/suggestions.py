@@ -71,10 +71,10 @@ def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Sugges
         recognised |= known
     unknown = group_keys((each for each in names if each[1] not in recognised), recognised)
     for argument in [*arguments]:
-        name, _, prefix = argument.partition("=")
+        prefix = argument.partition("=")[2]
         if prefix and (other := next((g for g in unknown if any(x.startswith(prefix) for x in g.names)), None)):
             arguments.remove(argument)
-            uncovered.append(f"{name} cannot have the prefix {prefix}, which also covers {other}")
+            uncovered.append(f"{argument} would also apply to {other}")
     captured = [group for group in unknown if any(text.startswith(tuple(covered)) for text in group.names)]
     return Suggestion(arguments, counts, unknown, captured, uncovered)
 

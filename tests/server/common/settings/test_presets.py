@@ -61,10 +61,9 @@ def test_own_queues_and_prefixes_are_found():
     keys = b"_kombu.binding.tasks emails emails:3 emails_sent:1 "
     keys += b"{q}:mail:stalled-check {q}:mail:7 shop:1:django.contrib.sessions.cacheabc cart:1 cart:2"
     found = suggest(sample_of(keys.split(), [b"_kombu.binding.tasks\0queue emails"]))
-    assert found.arguments == [
-        "bullmq={q}:", "celery", "celery=emails", "django-sessions=shop:1:django.contrib.sessions",
-    ]  # fmt: skip
-    assert (sizes(found.unknown), sizes(found.captured)) == ({"cart:*": 2, "emails_sent:*": 1}, {"emails_sent:*": 1})
+    assert found.arguments == ["bullmq={q}:", "celery", "django-sessions=shop:1:django.contrib.sessions"]
+    assert sizes(found.unknown) == {"cart:*": 2, "emails_sent:*": 1}
+    assert found.uncovered == ["celery=emails would also apply to emails_sent:* (database 0)"]
 
 
 def test_common_words_alone_do_not_suggest_sidekiq():
