@@ -54,7 +54,7 @@ class Gate(Protocol):
 
 
 class Shard:
-    """`users()` gives the users by name, and `partition_bits()` the size of the ring."""
+    """One node's part of a query. `users()` gives the users by name, and `partition_bits()` the size of the ring."""
 
     def __init__(
         self, indexes: Indexes, gate: Gate, users: Callable[[], Mapping[bytes, User]], partition_bits: Callable[[], int]

@@ -37,7 +37,7 @@ _CROSS_CHECK_BYTES_MIN: Final = 8 << 20
 
 @dataclass(frozen=True)
 class Options:
-    """`sample`: keys per database. `rate`: commands a second. `reads` and `writes` replace the measured rates."""
+    """What to assess. `sample`: keys per database. `rate`: commands a second. `reads`, `writes`: assumed rates."""
 
     sample: int = 200_000
     rate: int = 10_000

@@ -30,7 +30,8 @@ _BATCH_BYTES: Final = 1 << 20
 
 
 class LogReplay:
-    """`scratch` comes from `scratch_server`. What it refuses goes to `report`. Methods raise RdbError."""
+    """Replays commands in `scratch`, from `scratch_server`. What it refuses goes to `report`. Methods raise
+    RdbError."""
 
     def __init__(self, scratch: Connection, report: Report) -> None:
         self._scratch, self._report = Scanner(scratch, report), report
