@@ -455,20 +455,33 @@ cdef int _put_outlasted_parts(Keyspace keys, LifetimePlan* plan) noexcept nogil:
         entry = &keys.head.record.entries[i]
         if is_outlasted(&keys.head, entry) and status == Status.OK:
             status = put_origin_removals(keys, entry.dot if entry.until else Dot(entry.dot.origin, entry.cut - 1))
-    plan.lists_entries, plan.entry.cut = True, keys.head.lifetime.cut
-    plan.entry.dot = Dot(keys.own_origin, keys.clock.last)
-    plan.entry.since = plan.entry.basis = keys.clock.last
+    plan.lists_entries = True
     _plan_start(keys, plan)
     return status
 
 
+cdef void _plan_end_of_set(Keyspace keys, LifetimePlan* plan) noexcept nogil:
+    """The entries that a hidden SET has made stale must not apply once it is gone."""
+    cdef const TtlEntry* entry
+    cdef size_t i
+    plan.born = birth_of_value(&keys.head)
+    for i in range(keys.head.record.count if head_deadline(&keys.head) else 0):
+        entry = &keys.head.record.entries[i]
+        if entry.basis < plan.born and (entry.is_creation or entry.follows_writes):
+            plan.lists_entries = True
+            _plan_ttl(keys, head_deadline(&keys.head), plan)
+            return
+
+
 cdef int drop_expired_writes(Keyspace keys) noexcept nogil:
     cdef LifetimePlan plan
-    memset(&plan, 0, sizeof(plan))
-    plan.actions = DROPS_HIDDEN
-    # The TTLs that a hidden SET has made stale must stay so.
-    plan.born = birth_of_value(&keys.head) if keys.head.hides_register else 0
     cdef int status = delta_begin(keys)
+    memset(&plan, 0, sizeof(plan))
+    plan.actions, plan.entry.cut = DROPS_HIDDEN, keys.head.lifetime.cut
+    plan.entry.dot = Dot(keys.own_origin, keys.clock.last)
+    plan.entry.since = plan.entry.basis = keys.clock.last
+    if keys.head.hides_register:
+        _plan_end_of_set(keys, &plan)
     if status == Status.OK:
         status = _put_hidden_parts(keys, True) if head_hides_writes(&keys.head) else _put_outlasted_parts(keys, &plan)
     return status or _put_plan(keys, &plan) or delta_end(keys)

@@ -122,3 +122,16 @@ def test_a_write_drops_the_record_of_a_stable_creation():
     size = len(a.key_state(STATE))
     a.set(KEY).add(b"member")
     assert len(a.key_state(STATE)) < size - 16
+
+
+def test_the_removal_of_an_expired_set_does_not_revive_an_older_creation():
+    a, b = sharing(2, keys=())
+    access.increment(a, KEY, 1)
+    at(1, a, b)
+    b.put(KEY, b"10", ttl=10)
+    at(20, a, b)
+    access.increment(b, KEY, 100)
+    b.expire(KEY, 10)
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert [(db[KEY], db.ttl(KEY)) for db in (a, b)] == [(b"100", 10)] * 2
