@@ -98,9 +98,9 @@ class WholeReads:
 
     async def _obtain(self, keys: Sequence[bytes], positions: dict[int, int], until: float) -> dict[int, int] | None:
         """Bring the keys to these positions. Returns others that they have reached too; None if that has failed."""
-        groups = [group for group in self._sessions.groups_of(keys) if self._sessions.fetches.regions_of(group)]
-        if not groups:
-            return {}
+        regions_of = self._sessions.fetches.regions_of
+        if not (groups := [*filter(regions_of, self._sessions.groups_of(keys))]):
+            return {} if regions_of(()) else None  # residency rules keep these keys here, or no region is reachable
         fetched: list[dict[int, int]] = []
         logged = False
 
