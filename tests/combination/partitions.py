@@ -92,10 +92,14 @@ def reads_after_messages(cluster, region):
             cluster.network.throttle(links_of(cluster, region), Speed(0.005, 1_000_000))
             writer.pipeline([("SET", page, os.urandom(15_000)) for page in PAGES])
             writer.call("SET", "cached", "new")
-            writer.call("PUBLISH", "invalidations", "cached")
-        for subscriber in subscribers:
-            with Connection(subscriber.node, DATABASE) as reader:
-                found.add(reader.call("GET", subscriber.receive()[2]))
+
+            def hears(subscriber):
+                # A message is lost if its link is replaced, as after an election.
+                return writer.call("PUBLISH", "invalidations", "cached") and subscriber.receive(10)
+
+            for subscriber in subscribers:
+                with Connection(subscriber.node, DATABASE) as reader:
+                    found.add(reader.call("GET", until(partial(hears, subscriber), "the message arrives")[2]))
     cluster.network.heal(reset=False)
     here("DEL", "cached", *PAGES)
     until(lambda: not cluster.command(region, DATABASE, "EXISTS", "cached", *PAGES), "the keys go")

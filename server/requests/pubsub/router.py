@@ -200,11 +200,6 @@ class Router:
                 self._relay(Published(messages, preceding=preceding), region, 0)
         return self.flush()
 
-    def drop(self, messages: Sequence[Publication], why: str) -> None:
-        """Count messages as dropped."""
-        self.dropped += len(messages)
-        self._on_overuse(why, _source_of(messages[0][:2]))
-
     def recover(self, leader: int, messages: list[Publication]) -> list[Effect]:
         """Send messages to the region, this node included, in place of the failed leader with this origin."""
         for outlet in self._outlets.values():
@@ -453,8 +448,9 @@ class Router:
                 if outlet.reserved[topic] <= BACKLOG_BYTES * CHANNEL_RESERVE_PART:
                     kept.append(message)
                     continue
+            self.dropped += 1
             outlet.gap = outlet.region == self._name
-            self.drop([message], "pub/sub messages were dropped on a slow peer link")
+            self._on_overuse("pub/sub messages were dropped on a slow peer link", _source_of(topic))
         return kept
 
     def _queue(self, outlet: _Outlet, message: Published | SubscriptionsAck, size: int) -> None:

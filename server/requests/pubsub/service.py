@@ -53,6 +53,8 @@ __all__ = ["PubSub"]
 # How long a subscription waits for a node of the region that is connected but does not answer.
 CONFIRM_SECONDS: Final = 1.0
 EXPIRY_SECONDS: Final = 0.02
+# How long expired keys are kept for the next leader to announce.
+REPLAY_SECONDS_MAX: Final = 10.0
 PRELOAD_SECONDS: Final = 0.001
 # While a leader's reports cannot reach this node, tracking clients drop their caches at this interval.
 BLIND_SECONDS: Final = 1.0
@@ -399,8 +401,9 @@ class PubSub:
 
     def _note_announced(self) -> None:
         """A leader announces expired keys for as long as it is heard. Its successor starts from there."""
-        if self._watches_expiry and not self._unled:
+        if self._watches_expiry:
             lag = max((self._silence(node) + EXPIRY_SECONDS for node, _ in self._leaders.leaders), default=0.0)
+            lag = REPLAY_SECONDS_MAX if self._unled else min(lag, REPLAY_SECONDS_MAX)
             self._announced_ms = max(self._announced_ms, self._store.wall_ms() - 1000 * lag)
 
     def _cross(self, tag: int, messages: list[Publication]) -> None:

@@ -47,7 +47,7 @@ class _Held(NamedTuple):
 
 
 class CausalMessages:
-    """`is_enabled()`: whether all nodes know frontiers. `is_partial()`: whether this region is in a resync."""
+    """`is_enabled()`: whether all nodes know frontiers. `is_resyncing(region)`: whether its keys are arriving."""
 
     def __init__(
         self,
@@ -56,15 +56,16 @@ class CausalMessages:
         pubsub: PubSub,
         logs: RegionLogs,
         is_enabled: Callable[[], bool],
-        is_partial: Callable[[], object],
+        is_resyncing: Callable[[str], object],
     ) -> None:
         self._store, self._region, self._pubsub, self._logs = store, region, pubsub, logs
-        self._is_enabled, self._is_partial = is_enabled, is_partial
+        self._is_enabled, self._is_resyncing = is_enabled, is_resyncing
         self._outgoing: list[tuple[int, list[Publication]]] = []
         self._outgoing_bytes = self._held_bytes = 0
         self._flushes = 0  # counts the times that `_outgoing` was sent early
         self._has_outgoing = trio.Event()
-        self._held: dict[str, deque[_Held]] = {}  # by region; each has a task, and none is empty
+        self._held: dict[str, deque[_Held]] = {}  # by region; each has a task
+        self._stalled: dict[int, int] = {}  # logs that are not awaited while they stay at these positions
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -104,28 +105,31 @@ class CausalMessages:
         if preceding is None or self._nursery is None:
             self._pubsub.received(effect)
         elif messages := [each for each in effect.messages if router.own.receivers(each[0], each[1])]:
-            if self._held_bytes >= BACKLOG_BYTES:
-                router.drop(messages, "pub/sub messages were dropped behind a replication backlog")
-                return
             if (queue := self._held.get(preceding.region)) is None:
                 queue = self._held[preceding.region] = deque()
                 spawn(self._nursery, self._release, preceding.region, queue)
             queue.append(_Held(messages, Frontier(preceding.leaders, preceding.others), trio.current_time()))
             self._held_bytes += size_of(messages) + BATCH_BYTES
+            while self._held_bytes > BACKLOG_BYTES:
+                # An early message does less harm than a lost one.
+                self._deliver(max(self._held.values(), key=len).popleft())
 
     async def _release(self, region: str, queue: deque[_Held]) -> None:
         progress_at = trio.current_time()
         while queue:
-            frontier = queue[0].frontier.after_failovers(queue[-1].frontier)
-            applied = dict(self._store.applied)
+            first, applied = queue[0], dict(self._store.applied)
+            positions = first.frontier.after_failovers(queue[-1].frontier).positions
+            # All count as `leaders`: giving up one of the `others` would report a partial copy.
+            frontier = Frontier({o: at for o, at in positions.items() if self._stalled.get(o) != applied.get(o, 0)})
             reached = await self._logs.reach(frontier, Level.LOCAL_QUORUM, trio.current_time() + RECHECK_SECONDS)
             lacking, now = frontier.beyond(applied).positions, trio.current_time()
             advanced = any(self._store.applied.get(origin, 0) > applied.get(origin, 0) for origin in lacking)
-            if reached or advanced or (lacking and self._is_partial()):
+            if reached or advanced or (lacking and self._is_resyncing(region)):
                 progress_at = now
-            if reached:
+            if reached and queue and queue[0] is first:
                 self._deliver(queue.popleft())
             while queue and max(progress_at, queue[0].arrived_at) + STALL_SECONDS <= now:
+                self._stalled |= {origin: applied.get(origin, 0) for origin in lacking}
                 self._deliver(queue.popleft())
         del self._held[region]
 

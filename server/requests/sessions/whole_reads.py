@@ -127,6 +127,7 @@ class WholeReads:
                     for group in groups:
                         fetches.start_soon(fetch, group)
                 nursery.cancel_scope.cancel()
-        if logged:
-            return {}
-        return {origin: min(each.get(origin, 0) for each in fetched) for origin in fetched[0]} if fetched else None
+        if logged or not fetched:
+            return {} if logged else None
+        # Release 0.6 tells no vector, and shards have one each. Each answer is a snapshot of its group all the same.
+        return fetched[0] if len(groups) == 1 and fetched[0] else self._positions_of(keys)

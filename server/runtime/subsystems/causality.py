@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from everwrite.server.replication.protocol.effects import PubSubReceived
 from everwrite.server.requests.sessions.causal_messages import CausalMessages
@@ -17,7 +17,7 @@ __all__ = ["Causality"]
 
 
 class Causality:
-    """`is_partial()`: whether a node of this region reports a partial copy."""
+    """`partial_copies()`: the regions of which a node of this one reports a partial copy."""
 
     def __init__(
         self,
@@ -26,13 +26,18 @@ class Causality:
         messaging: Messaging,
         routing: Routing,
         sessions: Sessions,
-        is_partial: Callable[[], object],
+        partial_copies: Callable[[], Collection[str]],
     ) -> None:
         store, questions, pubsub = core.store, messaging.outbound.questions, messaging.pubsub
-        self.whole_reads = WholeReads(store, redis.frontend, questions, messaging.arrivals, sessions, is_partial)
+        self.whole_reads = WholeReads(store, redis.frontend, questions, messaging.arrivals, sessions, partial_copies)
         core.replicator.partial_copies.watchers.append(self.whole_reads.begin)
         self.messages = CausalMessages(
-            store, core.config.region, pubsub, routing.logs, lambda: routing.forwarder.is_enabled, is_partial
+            store,
+            core.config.region,
+            pubsub,
+            routing.logs,
+            lambda: routing.forwarder.is_enabled,
+            lambda region: region in partial_copies() and core.reachable().get(region),
         )
         pubsub.crossing_watchers.append(self.messages.send)
         messaging.transport.subscribe(PubSubReceived, self.messages.received)

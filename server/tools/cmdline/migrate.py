@@ -33,6 +33,7 @@ __all__ = ["migrate"]
 @click.option(
     "--cancel", is_flag=True, help="Keep the old rule. It needs all nodes too, and fails once one has imported."
 )
+@click.option("--without", multiple=True, metavar="REGION/NODE", help="With --cancel: a node whose data is lost.")
 @output_option
 def migrate(
     paths: tuple[Path, ...],
@@ -42,6 +43,7 @@ def migrate(
     cancel: bool,
     output: str,
     databases: tuple[int, ...] = (),
+    without: tuple[str, ...] = (),
 ) -> None:
     """Change how keys map to partitions, offline.
 
@@ -55,13 +57,15 @@ def migrate(
     from everwrite.server.control.rings.pinning import scope_pins
     from everwrite.server.replication.protocol.ring import placement_migration
 
+    if without and not cancel:
+        raise click.UsageError("--without needs --cancel")
     with ExitStack() as stack:
         stores = [stack.enter_context(open_database(path, create=False, background=False)) for path in paths]
         defaulted = click.get_current_context().get_parameter_source("rule") is click.core.ParameterSource.DEFAULT
         if defaulted and any(store.placement.slots for store in stores):
             rule = "slots"
         if cancel:
-            results = placement_migration.cancel(stores, exchange)
+            results = placement_migration.cancel(stores, exchange, without)
         else:
             prefixes = [*map(os.fsencode, pins), *map(database_pin, databases)]
             prefixes += scope_pins(prefixes, newest_in(stores[0]).settings)
@@ -73,7 +77,8 @@ def migrate(
             click.echo(json.dumps(asdict(each)))
         elif each.waits_for:
             step, others = "withdrawn" if cancel else "exported", ", ".join(each.waits_for)
-            click.echo(f"{each.node}: {step}; repeat when {exchange} has the current files of {others}")
+            hint = "; name a lost node with --without" if cancel else ""
+            click.echo(f"{each.node}: {step}; repeat when {exchange} has the current files of {others}{hint}")
         else:
             click.echo(f"{each.node}: places keys by {each.placement}")
     if any(each.waits_for for each in results):

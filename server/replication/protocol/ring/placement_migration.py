@@ -13,7 +13,7 @@ withdrawals of all data nodes, which proves that none has imported.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -79,12 +79,15 @@ def migrate(
     return [node.finish(rule) for node, rule in zip(nodes, rules, strict=True)]
 
 
-def cancel(stores: Sequence[Database], directory: Path | None) -> list[Migrated]:
-    """Keep the old rule, as far as the withdrawals in `directory` allow. Raises as `migrate`, also after an import."""
+def cancel(stores: Sequence[Database], directory: Path | None, lost: Collection[str] = ()) -> list[Migrated]:
+    """Keep the old rule, as far as the withdrawals in `directory` allow. The `lost` nodes need none.
+
+    Raises as `migrate`, also after an import.
+    """
     nodes = [Migration(store, directory) for store in stores]
     for node in nodes:
         node.withdraw()
-    return [node.finish_withdrawal() for node in nodes]
+    return [node.finish_withdrawal(lost) for node in nodes]
 
 
 class Migration:
@@ -183,10 +186,7 @@ class Migration:
         file = self._file(self.node)
         if self._state is not PlacementState.EXPORTED:
             file.remove()
-            repair_all(store)
-            store.system_set(_MIGRATING, b"%012x" % store.store_id)
-            store.durable_vector_now()
-            store.set_placement(store.placement, PlacementState.EXPORTED)
+            self._hold()
         elif (target := file.header().target if file.exists() else None) == rule.encode():
             return
         elif target == store.placement.encode() and not any(
@@ -198,6 +198,14 @@ class Migration:
                 f"begun to import, copy its file *.imported to {self._directory}"
             )
         file.write(self._header(rule), self._moving_states(rule))
+
+    def _hold(self) -> None:
+        """Keep the node from starting, until `_release`."""
+        store = self._store
+        repair_all(store)
+        store.system_set(_MIGRATING, b"%012x" % store.store_id)
+        store.durable_vector_now()
+        store.set_placement(store.placement, PlacementState.EXPORTED)
 
     def _header(self, target: PlacementRule) -> Header:
         store = self._store
@@ -235,15 +243,17 @@ class Migration:
         target = own.header().target if own.exists() else None
         if done := sorted(node for node in self._members if self._file(node).imported(target)):
             raise ConfigError(f"{', '.join(done)} began to import, so the migration can only be finished")
+        if not exported:
+            self._hold()
         own.write(self._header(store.placement), ())
 
-    def finish_withdrawal(self) -> Migrated:
+    def finish_withdrawal(self, lost: Collection[str] = ()) -> Migrated:
         """Let the node start with its old rule if all have withdrawn; otherwise report which have not."""
         store, missing = self._store, []
         if self._state is PlacementState.EXPORTED:
             kept, headers = store.placement.encode(), self._headers()
             missing = [node for node, each in headers.items() if each is None or {each.source, each.target} != {kept}]
-            if not missing:
+            if not (missing := [node for node in missing if node not in lost]):
                 self._release()
         return Migrated(str(store.path), self.node, str(store.placement), tuple(missing))
 

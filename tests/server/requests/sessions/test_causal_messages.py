@@ -14,7 +14,7 @@ from everwrite.server.requests.pubsub.topics import CHANNEL
 from everwrite.server.requests.sessions import causal_messages
 from everwrite.server.requests.sessions.causal_messages import STALL_SECONDS, CausalMessages
 
-pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = pytest.mark.trio
 
 
 class Node:
@@ -25,7 +25,7 @@ class Node:
         self.router = Router("here")
         self.router.subscribe((CHANNEL, b"c"), 1)
         logs = SimpleNamespace(frontier=self._frontier, reach=self._reach, own=Frontier)
-        self.messages = CausalMessages(self, "here", self, logs, lambda: True, lambda: self.partial)
+        self.messages = CausalMessages(self, "here", self, logs, lambda: True, lambda _region: self.partial)
 
     async def _frontier(self, _level, _deadline):
         frontier = Frontier({9: self.written})
@@ -61,7 +61,7 @@ async def running():
         nursery.cancel_scope.cancel()
 
 
-async def test_a_message_leaves_with_a_frontier_from_after_its_publication():
+async def test_a_message_leaves_with_a_frontier_from_after_its_publication(autojump_clock):
     async with running() as node:
         for node.written in (1, 2):
             node.messages.send(0, [(CHANNEL, b"c", b"%d" % node.written)])
@@ -70,7 +70,7 @@ async def test_a_message_leaves_with_a_frontier_from_after_its_publication():
         assert node.sent == [(b"1", {9: 1}), (b"2", {9: 2})]
 
 
-async def test_a_regions_messages_wait_in_order_and_hold_up_no_other_region():
+async def test_a_regions_messages_wait_in_order_and_hold_up_no_other_region(autojump_clock):
     async with running() as node:
         node.arrive(b"first", {1: 10}, {3: 5})
         node.arrive(b"second", {1: 0})
@@ -82,7 +82,7 @@ async def test_a_regions_messages_wait_in_order_and_hold_up_no_other_region():
         assert await node.hears() == [b"first", b"second"]
 
 
-async def test_messages_wait_for_a_backlog_and_a_resync_but_not_for_a_log_that_has_stopped():
+async def test_messages_wait_for_a_backlog_and_a_resync_but_not_for_a_log_that_has_stopped(autojump_clock):
     async with running() as node:
         node.arrive(b"late", {1: 100})
         for position in range(1, 20):
@@ -92,9 +92,14 @@ async def test_messages_wait_for_a_backlog_and_a_resync_but_not_for_a_log_that_h
         assert not await node.hears(60)
         node.partial = False
         assert await node.hears(STALL_SECONDS + 1) == [b"late"]
+        node.arrive(b"next", {1: 101})
+        assert await node.hears() == [b"next"]
+        node.applied = {1: 50}
+        node.arrive(b"last", {1: 102})
+        assert not await node.hears()
 
 
-async def test_the_lost_tail_of_a_failed_leader_is_not_awaited():
+async def test_the_lost_tail_of_a_failed_leader_is_not_awaited(autojump_clock):
     async with running() as node:
         node.applied = {1: 8, 2: 20}
         node.arrive(b"old", {1: 10})
@@ -102,11 +107,13 @@ async def test_the_lost_tail_of_a_failed_leader_is_not_awaited():
         assert await node.hears() == [b"old", b"new"]
 
 
-async def test_held_messages_are_bounded(monkeypatch):
-    monkeypatch.setattr(causal_messages, "BACKLOG_BYTES", 10_000)
+async def test_a_full_buffer_releases_the_oldest_messages_of_the_longest_backlog(monkeypatch, autojump_clock):
+    monkeypatch.setattr(causal_messages, "BACKLOG_BYTES", 3500)
     async with running() as node:
-        for position in (1, 2):
-            for _ in range(3):
-                node.arrive(bytes(5000), {1: position})
-            node.applied = {1: position}
-            assert (len(await node.hears()), node.router.dropped) == (2, position)
+        node.arrive(b"other", {2: 1}, region="other")
+        for number in range(5):
+            node.arrive(b"%d" % number, {1: number + 1})
+            await trio.sleep(0.1)
+        assert await node.hears() == [b"0", b"1", b"2"]
+        node.applied = {1: 4, 2: 1}
+        assert sorted(await node.hears()) == [b"3", b"other"]

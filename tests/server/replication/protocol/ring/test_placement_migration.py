@@ -238,6 +238,22 @@ def test_nodes_that_hold_everything_need_no_exchange() -> None:
 
 
 @pytest.mark.slow
+def test_a_withdrawal_binds_a_node_that_has_not_exported_and_needs_no_lost_node() -> None:
+    network = cluster(SHARDED)
+    write(network, 0)
+    replicate(network)
+    stop(network)
+    first, *_ = network.nodes.values()
+    missing = cancel([first.store], EXCHANGE)[0].waits_for
+    with pytest.raises(ConfigError, match="is being cancelled"):
+        migrate([first.store], EXCHANGE)
+    assert cancel([first.store], EXCHANGE, missing[1:])[0].waits_for == missing[:1]
+    assert not cancel([first.store], EXCHANGE, missing)[0].waits_for
+    start(network)
+    check(network, 0)
+
+
+@pytest.mark.slow
 def test_wrong_exports_are_refused_and_a_migration_can_be_cancelled() -> None:
     network = cluster(SHARDED)
     write(network, 0)
