@@ -247,6 +247,8 @@ class Replica:
         if view.deadline != inf and not _takes_updates(view):
             update.replaces, update.born = set(view.entries), update.time
         elif view.deadline == inf and any(each.entry.role == "creation" for each in view.entries):
+            if any(each.entry.until for each in view.entries):
+                return
             update.replaces = set(view.entries)
             update.entry = replace(entry, since=view.life.since) if entry.cut > START else None
 

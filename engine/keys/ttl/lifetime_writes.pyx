@@ -260,12 +260,17 @@ cdef void _plan_start(Keyspace keys, LifetimePlan* plan) noexcept nogil:
 
 
 cdef void _plan_delete(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
+    cdef size_t i
     if head_deadline(&keys.head):
         # A delete that repeats the TTL leaves the entries to the updates that survive it.
         if not intent.gives_ttl and keys.head.has_record:
             plan.actions = REPLACES_ENTRIES | BEGINS_VALUE * _may_get_other_writers(keys)
     elif _has_creation(&keys.head):
-        _plan_start(keys, plan)     # or that would make a concurrent creation permanent
+        # A deleted creation must not make a concurrent one permanent. But survivors need the TTLs that it outlasts.
+        for i in range(keys.head.record.count):
+            if keys.head.record.entries[i].until:
+                return
+        _plan_start(keys, plan)
 
 
 cdef void _plan_removal(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
