@@ -92,7 +92,7 @@ class Database(WriteHandle, Operations):
         return self._store.digest()
 
     def reap_expired(self, limit: int = 1000) -> int:
-        """Remove about `limit` expired keys and elements, without waiting for other stores. Returns fewer when done."""
+        """Remove about `limit` expired keys and elements, or hide what others may renew. Returns fewer when done."""
         return self._writer().reap_expired(limit)
 
     def free_deleted(self, limit: int = 1000) -> int:

@@ -1,7 +1,8 @@
 """The expiry times of fields; see field_expiry.pxd."""
 
-from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 
+from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport find_element
 from everwrite.crdt.state cimport (
     IF_GREATER, IF_LESS, KIND_FIELD_TTL, KIND_MAP, SPACE_FIELD_EXPIRY, Element, Head, collection_key,
@@ -41,22 +42,25 @@ cdef struct FieldTtl:
     int64_t deadline
     uint64_t basis
     bint persists
+    uint64_t origin     # breaks a tie with the value's timestamp, for a write without a basis
 
 
 cdef FieldTtl _resolve_ttl(const Element* ttl) noexcept nogil:
-    cdef FieldTtl held = FieldTtl(0, 0, False), given
+    cdef FieldTtl held = FieldTtl(0, 0, False, 0), given
     cdef Slice value
     cdef int condition
     cdef size_t i
     for i in range(ttl.size):
         value = ttl.dots[i].value
         if value.size < 8:
-            return FieldTtl(0, 0, False)
+            return FieldTtl(0, 0, False, 0)
         # Another store may have sent any number.
-        given = FieldTtl(max(<int64_t>load_u64(value.data), <int64_t>1), ttl.dots[i].dot.timestamp, False)
+        given.deadline, given.persists = max(<int64_t>load_u64(value.data), <int64_t>1), False
+        given.basis, given.origin = ttl.dots[i].dot.timestamp, ttl.dots[i].dot.origin
         condition = value.data[8] if i and value.size == 9 else 0
         if value.size == FIELD_TTL_BYTES:
             given.basis, given.persists = load_u64(value.data + 9), value.data[8] == FIELD_PERSISTS
+            given.origin = UINT64_MAX
             if given.basis < held.basis:
                 continue
             if given.basis == held.basis:
@@ -79,11 +83,11 @@ cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field
     if not element_live(field):
         return 0
     cdef int status = _look_up(&lookup, lsm, key, NULL, KIND_FIELD_TTL, name)
-    cdef FieldTtl ttl = _resolve_ttl(&lookup.element) if status > 0 else FieldTtl(status, 0, False)
+    cdef FieldTtl ttl = _resolve_ttl(&lookup.element) if status > 0 else FieldTtl(status, 0, False, 0)
     _release(&lookup)
-    if status > 0 and (ttl.persists or (field.size and field.dots[field.size - 1].dot.timestamp > ttl.basis)):
+    if status > 0 and field.size and dot_compare(field.dots[field.size - 1].dot, Dot(ttl.origin, ttl.basis)) > 0:
         return 0
-    return ttl.deadline
+    return 0 if ttl.persists else ttl.deadline
 
 
 cdef int64_t visible_until(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil:

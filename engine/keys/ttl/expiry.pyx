@@ -14,7 +14,9 @@ from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_i
 from everwrite.types.hashes.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.preloading cimport PRELOAD_POLLS_MAX, PRELOAD_READS_MAX, preload_cleared
-from everwrite.keys.ttl.lifetime_writes cimport drop_expired_writes, has_other_writers, hides_expired_content
+from everwrite.keys.ttl.lifetime_writes cimport (
+    drop_expired_writes, has_other_writers, hides_expired_content, shares_lifetimes,
+)
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
@@ -120,8 +122,8 @@ cdef int _remove_fields(
         if defer_foreign and _is_deferred(keys, ttl, keys.clock.now_ms() - deadline):
             retry_ms[0] = deadline + <int64_t>FOREIGN_GRACE_MS
             break
-        if bound != NULL and not _is_stable(keys, bound, ttl):
-            break
+        if not _is_stable(keys, bound, ttl) if bound != NULL else shares_lifetimes(keys, keys.loaded_key()):
+            break   # another store may have renewed it
         status = Status.OK if removed else delta_begin(keys)
         status = status or put_field_end(keys, name, bound != NULL)
         removed += 1

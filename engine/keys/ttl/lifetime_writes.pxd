@@ -11,6 +11,7 @@ from everwrite.util.coding cimport Slice
 
 cdef bint has_other_writers(Keyspace keys) noexcept nogil       # another region, or another embedded store
 cdef bint shares_lifetimes(Keyspace keys, Slice key) noexcept nogil    # it has some, and they can read TTL entries
+cdef bint may_share_lifetimes(Keyspace keys) noexcept nogil     # the loaded key does, or may after a sync
 # Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil
 cdef int put_lifetime(Keyspace keys) noexcept nogil             # appended to the finished `keys.delta`, if it needs one

@@ -87,6 +87,10 @@ cdef inline bint _may_get_other_writers(Keyspace keys) noexcept nogil:
     return not _is_node(keys) or keys.is_shared(keys.loaded_key())
 
 
+cdef bint may_share_lifetimes(Keyspace keys) noexcept nogil:
+    return keys.writes_lifetimes and _may_get_other_writers(keys)
+
+
 cdef inline bint _writes_entries(Keyspace keys) noexcept nogil:
     # A key that has a record shows that the cluster has been finalized.
     return keys.key.data[0] == SPACE_USER and (keys.writes_lifetimes or keys.head.has_record)

@@ -18,7 +18,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport shares_lifetimes
+from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes, shares_lifetimes
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport Slice, empty_slice, slice_of, store_u64
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
@@ -113,7 +113,7 @@ cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadl
     if status <= 0 or (current == 0 and deadline_ms == 0):
         return status
     status = delta_begin(keys)
-    if shares_lifetimes(keys, key):
+    if may_share_lifetimes(keys):
         status = status or _put_shared_ttl(keys, field, deadline_ms, current)
     else:
         status = status or put_field_ttl(keys, field, deadline_ms, bound if keys.is_shared(key) else 0)

@@ -8,7 +8,7 @@ from tests.engine.replica.ttl.test_expiry import every_path
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, at, resync, sharing
 from tests.support import native
 from tests.support.sampling import seed_range, sized
-from tests.support.stores import collect_garbage, exchange, send_changes
+from tests.support.stores import collect_garbage, exchange, open_store, send_changes
 
 FIELD = b"f"
 
@@ -122,3 +122,26 @@ def test_compaction_and_the_way_of_delivery_change_nothing():
     for seed in seed_range(sized(6, 300)):
         assert history(seed, send_changes, True) == history(seed, send_changes, False), f"seed {seed}"
         assert history(seed, resync, True) == history(seed, send_changes, False), f"seed {seed}"
+
+
+@every_path
+def test_a_store_that_has_only_sent_does_not_shorten_a_renewal(meet):
+    a, b = (open_store(number, now_ms=NOW_MS) for number in (1, 2))
+    a.map(KEY)[FIELD] = b"v"
+    send_changes(a, b)
+    at(1, a, b)
+    expire(b, 100)
+    at(2, a, b)
+    expire(a, 5)
+    meet(a, b)
+    assert (shown(99, a, b), shown(100, a, b)) == ({b"v"}, {None})
+
+
+@every_path
+def test_a_renewal_restores_a_field_that_was_reaped(meet):
+    a, b = counted()
+    expire(b, 100)
+    at(20, a, b)
+    a.reap_expired()
+    meet(a, b)
+    assert shown(20, a, b) == {b"1"}
