@@ -16,6 +16,7 @@ from everwrite.api.database import Database
 from everwrite.bindings import siblings
 from everwrite.bindings.siblings import resolve
 from everwrite.crdt.stability import Stability
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.server.replication.replicator.cleanup.expiry import Expiry
 from everwrite.server.replication.replicator.region import Completeness
 from everwrite.server.replication.replicator.topology.backfills import Backfills
@@ -113,7 +114,11 @@ def test_keys_expire_and_extensions_hold_in_every_region() -> None:
 
 @pytest.mark.slow
 def test_the_simulator_finds_keys_that_are_removed_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Expiry, "step", lambda self, now, database, limit, *_: database.reap_expired(limit))
+    def step(self, now, database, limit, *_):
+        # The bound of a node without peers. Without any, a shared key would only be hidden.
+        return database.reap_expired(limit, bound=ExpiryBound(database.wall_ms(), None))
+
+    monkeypatch.setattr(Expiry, "step", step)
     with pytest.raises(SeedFailed, match=r"is lost|without a TTL"):
         run_seeds("expiry", "engine", range(20))
 
