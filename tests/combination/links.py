@@ -20,7 +20,7 @@ BUSY_RESUME_SECONDS = 3 * RESUME_SECONDS
 
 def gateway(cluster):
     """A node of the first region that receives logs of other regions: preferably a follower, and a leader's log."""
-    leaders = {cluster.leader(region).name for region in cluster.regions}
+    leaders = {cluster.leader(region).name for region in cluster.regions if cluster.up(region)}
 
     def ranks():
         found = {}
