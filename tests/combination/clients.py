@@ -26,6 +26,7 @@ TOUCH_LOGIN = """
 LOGINS = 20
 MEMBER_BYTES = 200  # so that a shared set spills from its pack within a step
 EXPIRE_SOON = "PEXPIRE A 200"
+BLOCKING = ("BLMOVE", "BLMPOP", "BLPOP", "BRPOP", "BRPOPLPUSH", "BZMPOP", "BZPOPMAX", "BZPOPMIN")
 UNWRAPPED = ("EW.ONCE", "EW.GROUP", "EW.CAS", "EW.SIBLINGS", "EW.RESOLVE", "DUMP")
 
 
@@ -50,7 +51,10 @@ def _send(connection, form, words, keys):
     if "&" in words and form not in CALLS:
         words = ["EVAL", SCRIPT, len(keys), *keys, *words]
     if form == "command" or words[0] in UNWRAPPED:
-        return connection.call(*words)
+        if (reply := connection.call(*words)) is None and words[0] in BLOCKING:
+            # Each case pops an item that exists.
+            raise Refused("the home was absent until the command's timeout")
+        return reply
     if form in CALLS:
         return connection.call(form, CALLS[form], len(keys), *keys, *words)
     return checked(connection.pipeline([["MULTI"], words, ["EXISTS", *keys], ["EXEC"]])[-1][0])

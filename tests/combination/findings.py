@@ -64,5 +64,11 @@ def summary(findings):
     lines = []
     for (phase, check, subject), texts in groups.items():
         lines.append(f"FAILED {check} [{phase}] {subject}: {len(texts)}")
-        lines += ["    " + re.sub(r"(.{1,16}?)\1{20,}", r"\1...", text)[:1200] for text in texts[:EXAMPLES]]
+        lines += ["    " + _shortened(text) for text in texts[:EXAMPLES]]
     return "\n".join(lines)
+
+
+def _shortened(text):
+    """The end says what went wrong."""
+    text = re.sub(r"(.{1,16}?)\1{20,}", r"\1...", text)
+    return text if len(text) <= 1200 else f"{text[:500]} ... {text[-700:]}"

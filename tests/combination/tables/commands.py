@@ -67,7 +67,8 @@ TYPES = {
     "hyperloglog": ("PFADD A x M", ["PFADD B y; PFMERGE B A"]),
     "bloom": ("BF.MADD A x M", [
         "BF.ADD A y; BF.ADD A x; BF.MEXISTS A x y z", "BF.RESERVE B 0.001 100000000; BF.INSERT B NOCREATE ITEMS x y",
-        f"BF.MADD A {many('#', 1200)}; RENAME A B; BF.MEXISTS B x 0 1199",
+        # These items have no false positive, which would depend on the number of regions.
+        f"BF.MADD A {many('h#', 1200)}; RENAME A B; BF.MEXISTS B x h0 h1199",
     ]),
     "multi": ("EW.SETMULTI A x", ["EW.SETMULTI A M"]),
     "flag": ("EW.SETFLAG A 1", ["EW.SETFLAG A 0"]),
