@@ -49,7 +49,7 @@ def check_named(run, tool, place, keys, said):
     """A tool must have moved the keys of a place to another database, or have named them as left out."""
     result = result_of(said)
     gaps = [gap for gap in result["gaps"] if place.database in gap["databases"]]
-    if any((each["region"], each["database"]) == (place.region, place.database) for each in result["moved"]):
+    if any((each["region"], each["database"]) == (place.region, place.database) for each in result.get("moved", ())):
         return
     named = tuple(gap["prefix"].encode() for gap in gaps if gap["instance"] == (place.region or "*"))
     for key in sorted(key for key in keys if not key.startswith(named)):
