@@ -287,7 +287,7 @@ def _number(text: str, option: str) -> float:
 
 
 def _ring_text(found: Any) -> str:
-    from everwrite.server.tools.labs.view import columns
+    from everwrite.util.terminal import columns
 
     leased = found.get("leases_active", False)
     rows = [("node", "address", "weight", "rack", "roles", "partitions", "filled", "leads", "epoch", "state")]
@@ -337,7 +337,7 @@ def _progress(found: Any) -> str:
 
 
 def _plan_text(found: Any) -> str:
-    from everwrite.server.tools.labs.view import columns
+    from everwrite.util.terminal import columns
 
     rows = [("node", "partitions", "gains", "loses", "estimated bytes")]
     rows += [
@@ -359,7 +359,7 @@ def _placement_line(placement: Any) -> str:
 
 def traffic_lines(plan: Any) -> list[str]:
     """The lines about the commands that a plan of `POST /v1/ring/plan` would break."""
-    from everwrite.server.tools.labs.view import columns
+    from everwrite.util.terminal import columns
 
     if (traffic := plan.get("multi_key_traffic")) is None:
         return [f"Spares: {', '.join(plan['spares'])}. {SPARES_NOTE}"] if plan.get("spares") else []

@@ -24,7 +24,6 @@ __all__ = [
     "REGION_COLUMNS",
     "LiveView",
     "PlainView",
-    "columns",
     "link_row",
     "node_row",
     "region_row",

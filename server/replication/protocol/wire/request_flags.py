@@ -24,6 +24,7 @@ BOUNDED: Final = 256
 PACED: Final = 512
 # Never sent. The link that the batch came on has a backlog.
 CONGESTED: Final = 1024
+# The bit 8192 is FLAG_UNORDERED, which only the reactor reads; see routing/levels.pxd.
 
 # The target would run a write outside its tenure, so the sender must not ask for recorded replies.
 WOULD_DEFER: Final = "a deferred write cannot be recorded"

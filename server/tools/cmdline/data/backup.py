@@ -759,7 +759,7 @@ def list_backups(ctx: click.Context, location: str, key_file: Path | None, outpu
         iso_time,
         last_time_before,
     )
-    from everwrite.server.tools.labs.view import columns
+    from everwrite.util.terminal import columns
 
     entries, damaged = _open(location, key_file, _Reporter(output)).catalog()
     shown = [_described(entry) for entry in entries]
