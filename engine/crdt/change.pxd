@@ -39,6 +39,7 @@ cdef enum PartTag:
     PART_REPLACEMENT = 13      # the origin's updates of the key since `after` have replaced it
     PART_OLD_LIFETIMES = 14    # of release 0.6; it is skipped
     PART_LIFETIME = 15         # changes the TTL entries, and voids the parts 4 and 9; see ttl/lifetimes.pxd
+    PART_GUARD = 16            # one dot, which a receiver has to hold before the change
     PART_BOUNDED_EXPIRY = 20   # `part_next` reports it as PART_EXPIRY, with a WriteCondition as its flags
 
 cdef enum RegisterFlag:
@@ -92,7 +93,7 @@ cdef struct Patch:
 
 cdef inline bint part_builds_on(const Part* part) noexcept nogil:
     """Whether the part's dots are updates that a receiver has to hold before."""
-    return part.tag == PART_ELEMENT or part.tag == PART_CLEAR or part.tag == PART_LIFETIME
+    return part.tag in (PART_ELEMENT, PART_CLEAR, PART_LIFETIME, PART_GUARD)
 
 
 # Inline, because a change is parsed several times on its way, and most callers need few fields.

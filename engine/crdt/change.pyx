@@ -88,7 +88,7 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         part.over.origin = get_u64(r)
         part.over.timestamp = get_u64(r)
         part.after = get_u64(r)
-    elif part.tag == PartTag.PART_SEEN:
+    elif part.tag == PartTag.PART_SEEN or part.tag == PartTag.PART_GUARD:
         _counted(r, 16, &part.dots, &part.dot_count)
     elif part.tag == PartTag.PART_ELEMENT:
         part.kind = get_u8(r)

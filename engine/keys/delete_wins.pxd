@@ -62,6 +62,9 @@ cdef uint64_t stamp_basis(Keyspace keys, Slice entry_key, bint creates) noexcept
 cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil
 # Add to the stamp of the finished `keys.delta` how it yields, if it does. `restores`: it writes an expired value back.
 cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil
+# Make the finished `keys.delta` depend on the unstable SET or delete that it follows. A yielding write absorbs the
+# updates that it replaces, so an overwrite that defeats it must not be older than those.
+cdef int guard_overwrite(Keyspace keys) noexcept nogil
 
 # Before a merge: remove the newly defeated origins' writes from the heads, so that they cannot beat a survivor there.
 cdef int defeat_before_delta(Keyspace keys, const Change* change) noexcept nogil

@@ -4,7 +4,7 @@ from libc.stdint cimport UINT64_MAX, uint8_t, uint64_t
 from libc.string cimport memmove
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, CHANGE_STAMPED, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_REGISTER,
+    CHANGE_FULL_STATE, CHANGE_STAMPED, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_GUARD, PART_REGISTER,
     PART_REPLACEMENT, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_SUPERSEDES, STAMP_YIELDS, Change, Part, change_parse,
     dot_at, is_eviction, part_next, put_dot, put_stamp,
 )
@@ -19,7 +19,7 @@ from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content
-from everwrite.util.coding cimport Reader, Slice, buffer_reserve, buffer_slice, reader_of, store_u64
+from everwrite.util.coding cimport Reader, Slice, buffer_reserve, buffer_slice, put_u8, reader_of, store_u64
 from everwrite.util.status cimport Status
 
 cdef enum:
@@ -190,6 +190,17 @@ cdef int _restamp_delta(Keyspace keys, const Change* change, uint8_t flags) noex
     keys.delta.data[0] = CHANGE_STAMPED | flags
     store_u64(keys.delta.data + at, change.basis)
     return Status.OK
+
+
+cdef int guard_overwrite(Keyspace keys) noexcept nogil:
+    cdef Dot dot = keys.head.dot
+    cdef Change change
+    if vector_covers(keys.key_horizon(), dot.origin, dot.timestamp) or keys.key.data[0] != SPACE_USER:
+        return Status.OK
+    change_parse(buffer_slice(&keys.delta), &change)
+    if _effects_of(&change) != ADDS or not (may_yield(keys) and keys.includes(dot.origin, dot.timestamp)):
+        return Status.OK
+    return put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 1) or put_dot(&keys.delta, dot)
 
 
 cdef inline bint _journals_losers(Keyspace keys) noexcept nogil:

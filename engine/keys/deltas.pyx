@@ -20,7 +20,7 @@ from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.changes.coalescing cimport coalesce_delta
 from everwrite.keys.delete_wins cimport (
-    has_shared_sketch, has_yielding_rows, stamp_delta, stamp_yielding, stamps_writes,
+    guard_overwrite, has_shared_sketch, has_yielding_rows, stamp_delta, stamp_yielding, stamps_writes,
 )
 from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.growth_guard cimport adds_data
@@ -78,6 +78,8 @@ cdef int _begin_update(Keyspace keys, bint wins) noexcept nogil:
 cdef int delta_end(Keyspace keys) noexcept nogil:
     cdef Change change
     cdef int status = put_lifetime(keys)
+    if status >= 0 and keys.head.has_register and keys.head.dot.origin != keys.own_origin:
+        status = guard_overwrite(keys)
     if status < 0:
         return status
     if keys.yields or has_yielding_rows(&keys.head) or has_shared_sketch(keys):

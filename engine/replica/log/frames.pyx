@@ -104,7 +104,7 @@ cdef const char* _newer_in_change(Slice body) noexcept nogil:
         status = part_next(&r, &part)
     if status == 0:
         return NULL
-    if part.tag > PartTag.PART_LIFETIME:
+    if part.tag > PartTag.PART_GUARD:
         return "the type of a change"
     if part.kind >> KIND_LAST > 1 if part.tag == PartTag.PART_CLEAR else part.kind > KIND_LAST:
         return "the data type of an element"

@@ -20,7 +20,6 @@ from everwrite.types.bloom.layers cimport (
     hash_fingerprint, item_hash, layer_for, parameters_decode, parameters_encode, parameters_join, parameters_name,
     parameters_of_layer,
 )
-from everwrite.types.delete_guard cimport put_delete_guard
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice
 from everwrite.util.status cimport Status
 
@@ -334,7 +333,6 @@ cdef int _write_change(
     """One change of the loaded key. `parameters` is NULL if they are stored."""
     cdef size_t end, start = 0
     cdef int status = delta_begin(keys) or put_removals(keys, Kind.KIND_BLOOM)
-    status = status or put_delete_guard(keys, Kind.KIND_BLOOM)
     if parameters != NULL:
         status = status or _put_parameters(keys, parameters, &adding.value)
     for end in range(1, count + 1):

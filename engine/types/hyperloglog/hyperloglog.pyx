@@ -10,7 +10,6 @@ from everwrite.crdt.state cimport REGISTERS_BYTES, Kind, head_count
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.types.delete_guard cimport put_delete_guard
 from everwrite.util.coding cimport Slice, empty_slice, load_u64, slice_of
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, fault_corrupt
@@ -183,7 +182,6 @@ cdef int _write_groups(Sketches sketches, Slice key, bint redis_hash, int first,
         return status
     status = delta_begin(sketches.keys)
     status = status or put_removals(sketches.keys, Kind.KIND_HYPERLOGLOG)
-    status = status or put_delete_guard(sketches.keys, Kind.KIND_HYPERLOGLOG)
     # In every change, so that groups which survive a concurrent delete keep the marker.
     if redis_hash and status >= 0 and (status := sketches.keys.load_element(Kind.KIND_HYPERLOGLOG, empty_slice())) >= 0:
         status = put_element(

@@ -19,7 +19,6 @@ from everwrite.keys.deltas cimport (
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free
-from everwrite.types.delete_guard cimport put_delete_guard
 from everwrite.types.json.json_format cimport (
     JSON_ARRAY, JSON_BITMAP_BYTES, JSON_DEPTH_MAX, JSON_MASK, JSON_OBJECT, JSON_RUN_ITEMS, JSON_RUN_PATH_MAX,
     JSON_TEXT_MAX, JSON_VALUES_MAX, json_has_bit, json_is_trace, json_order_of, json_step_valid, json_tag_of,
@@ -364,9 +363,7 @@ cdef int put_root_removals(Keyspace keys) noexcept nogil:
     # give a new document the TTL that a recent delete has missed.
     if may_yield(keys) and not (keys.yields or follows_delete or head_deadline(&keys.head)):
         return put_delete(keys, False)
-    if replaces:
-        return put_removals(keys, KIND_NONE)
-    return put_removals(keys, KIND_JSON) or put_delete_guard(keys, KIND_JSON)
+    return put_removals(keys, KIND_NONE if replaces else KIND_JSON)
 
 
 cdef int put_json_runs(Keyspace keys, bytes prefix, const Place* place, list runs) except? -1:

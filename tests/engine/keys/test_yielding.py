@@ -103,6 +103,27 @@ def test_a_write_that_has_seen_the_delete_survives_and_may_overtake_it(three, ki
     assert [shown(store) for store in three] == [expected] * 3
 
 
+@pytest.mark.parametrize("replaces", [False, True])
+@pytest.mark.parametrize(("kind", "is_set"), [(kind, False) for kind in WRITERS] + [("string", True)])
+def test_an_update_does_not_reach_the_home_before_the_overwrite_that_it_follows(three, kind, is_set, replaces):
+    """Otherwise that would defeat an ordered write which has absorbed the update."""
+    home, west, south = three
+    WRITERS[kind](west, KEY, 1)
+    settle(three)
+    west.put(KEY, b"5") if is_set else west.delete(KEY)
+    stream_changes(west, south)
+    tick(three)
+    WRITERS[kind](south, KEY, 2)
+    stream_changes(south, home)
+    assert shown(home) == shown(south)
+    tick(three)
+    with ordered(home):
+        home.put(KEY, b"ordered") if replaces else WRITERS[kind](home, KEY, 3)
+    expected = shown(home)
+    settle(three)
+    assert [shown(store) for store in three] == [expected] * 3
+
+
 @sends
 @pytest.mark.parametrize("ending", ["delete", "expiry"])
 @pytest.mark.parametrize("kind", ["register", "map"])
