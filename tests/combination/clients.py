@@ -47,11 +47,11 @@ def words_of(command, lane, keys, last_reply=None):
     return [placeholders[word]() if word in placeholders else word for word in command.lstrip("~").split()]
 
 
-def _send(connection, form, words, keys):
+def _send(connection, form, words, keys, may_lack_home=False):
     if "&" in words and form not in CALLS:
         words = ["EVAL", SCRIPT, len(keys), *keys, *words]
     if form == "command" or words[0] in UNWRAPPED:
-        if (reply := connection.call(*words)) is None and words[0] in BLOCKING:
+        if (reply := connection.call(*words)) is None and words[0] in BLOCKING and may_lack_home:
             # Each case pops an item that exists.
             raise Refused("the home was absent until the command's timeout")
         return reply
@@ -180,7 +180,8 @@ class Writer(Client):
         # Back to back, so that each command races with the replication of the one before.
         for command, form, outcomes, expected in steps:
             words = words_of(command, lane, keys, reply)
-            reply = self._write(outcomes, partial(_send, self.connection, form, words, keys), case.type)
+            send = partial(_send, self.connection, form, words, keys, self.run.may_lack_home)
+            reply = self._write(outcomes, send, case.type)
             if reply != expected and not command.startswith("~"):
                 raise Rejected(f"{words[0]} answers {reply!r}, not {expected!r}")
         if lane.level not in ("ONE", "SERIAL") and (wrong := differences(read_keys(self.connection, compared), values)):

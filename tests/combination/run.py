@@ -114,6 +114,11 @@ class Run:
         failed_over = lane.failover == "automatic" and self._failovers > self._failovers_before
         return lane.level not in GLOBAL_LEVELS and (failed_over or place in self.taken_over)
 
+    @property
+    def may_lack_home(self):
+        """Whether a fault, an operation or a lasting cut may be keeping a region from a home."""
+        return self._phase != "no fault"
+
     def close_period(self):
         suspicions, self._suspicions = self._suspicions, []
         for lane, place, check, text in suspicions:
