@@ -89,6 +89,21 @@ def test_an_excluded_region_does_not_bypass_a_cut_link(three, monkeypatch, guard
     assert three.nodes[1].store.get(KEY) == (b"1" if guarded else None)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("links", [[(0, 3)], [(0, 3), (1, 3), (2, 3)], [(3, 4)]], ids=["one", "uplink", "neighbours"])
+def test_a_rule_is_widened_while_links_are_cut(monkeypatch, links):
+    cluster = started(monkeypatch, 3, 3)
+    cluster.configure("buckets.a:.regions=r0")
+    assert cluster.call(0, b"SET %s 1" % KEY) == b"OK"
+    for pair in links:
+        cluster.network.cut(*(cluster.nodes[at] for at in pair))
+    cluster.wait(10.0)
+    cluster.configure("buckets.a:.regions=r0,r1", settle=False)
+    cluster.wait(40.0)
+    assert cluster.nodes[3].agent.status()["hold"]
+    assert [node.store.get(KEY) for node in cluster.nodes] == [b"1"] * 6
+
+
 def test_operations_that_would_break_a_rule_are_refused(three):
     for pair, cause in {
         "replication.topology=hub: r2": "the hub r2 would relay bucket a: from r0 to r1",

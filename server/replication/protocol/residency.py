@@ -140,6 +140,15 @@ class Residency:
             mark_unheld(self._store, self.plan.unsent(self.region))
             self._changed()
 
+    def backfilled_neighbours(self) -> set[str]:
+        """The nodes of this region that have finished the backfill of the current change."""
+        return {
+            name.partition("/")[2]
+            for name, each in self.progress().items()
+            if name.startswith(f"{self.region}/") and each.plan.is_same_change(self.plan)
+            if each.done >= Phase.BACKFILL and not each.surveys
+        }
+
     def record(self, **changes: Any) -> None:
         """Durably change fields of this node's `Progress`. Raises StorageError."""
         if (own := replace(self.own, **changes)) != self.own:

@@ -96,6 +96,10 @@ class Survey:
         if not (needed and filled and membership.stores and membership.quiet()):
             self._rings = None
             self._begin_round({})
+        elif not restricted and (neighbour := self._stand_in()) is not None:
+            # It has asked all the others. The tails of retired origins are left to a later survey.
+            self._rings, self.claims, self.queue.template = rings, {}, Job(thorough=True)
+            self._begin_round({neighbour: membership.holdings()})
         elif self._rings != rings:
             due = {name: held & membership.holdings() for name, held in holdings_by_node(membership).items()}
             if not due.keys() <= connected_peers(membership).keys():
@@ -113,6 +117,17 @@ class Survey:
             self._repeat(now)
         self._follow({*self.queue.pending(), *self._repeats})
         return self._rings is not None and not self.left
+
+    def _stand_in(self) -> str | None:
+        """A neighbour that has finished the backfill of a residency change, if this node's waits for a lost link."""
+        membership = self._membership
+        if not membership.residency.missing:
+            return None
+        connected = connected_peers(membership).keys()
+        awaited = holdings_by_node(membership) if self._rings is None else self.queue.pending()
+        if awaited.keys() <= connected:
+            return None
+        return min(membership.residency.backfilled_neighbours() & connected, default=None)
 
     def restart(self) -> None:
         """Ask everybody again, also if a survey is under way."""
