@@ -20,6 +20,7 @@ from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.common.settings import global_settings
 from everwrite.server.common.settings.config import SETTINGS
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS
+from everwrite.server.common.util.addresses import NAME_ALLOWED
 from everwrite.server.control.region_health import health
 from everwrite.server.replication.protocol import protocol
 from everwrite.server.replication.protocol.wire.messages import Heartbeat
@@ -64,11 +65,20 @@ DATA_GROUPS = {
     "string", "hash", "set", "list", "sorted-set", "geo", "bitmap", "hyperloglog", "stream", "json", "bf", "blocking",
     "generic", "transactions", "scripting", "pubsub",
 }  # fmt: skip
+# In the other groups, the commands and containers whose summaries say no more than Redis's documentation.
+AS_IN_REDIS = {
+    "auth", "echo", "hello", "quit", "reset", "select", "time", "command", "latency",
+    "client|getname", "client|id", "client|info", "client|setinfo", "client|setname", "config|get", "config|resetstat",
+    "acl|cat", "acl|deluser", "acl|dryrun", "acl|genpass", "acl|users", "acl|whoami", "readwrite", "cluster|keyslot",
+    "cluster|myid", "cluster|myshardid", "cluster|shards", "cluster|slots", "sentinel|myid",
+}  # fmt: skip
 # An option that so many commands share is described at the top of the page.
 COMMON_OPTION_USES = 6
-# Fewer options than this are described again, and not by a link to another command.
-LINKED_OPTIONS_MIN = 3
+# A text with fewer words than this is repeated, and not replaced by a reference to another command.
+LINKED_WORDS_MIN = 12
 COMMON = "the common options"
+# From the help of the `--node` of commands that act on one node or region, which the page describes itself.
+ONE_NODE_HELP = "or its name or region in the profile"
 SETTING_COLUMNS = ("Default", "Meaning", "Allowed")
 LOGIN_OPTIONS = click.command("login")(login_options(lambda: None)).params
 
@@ -114,13 +124,18 @@ def command_note(group: str, row: Row) -> str:
     """What a reader who knows Redis has to learn about a command."""
     if group == "everwrite":
         return " ".join(filter(None, (f"{row.summary}.", row.differs, f"({' '.join(row.categories)})")))
+    if row.name in AS_IN_REDIS or row.name.partition("|")[0] in AS_IN_REDIS:
+        return row.differs
     if group in DATA_GROUPS and not row.unsupported and not row.name.startswith("memory|"):
         return row.differs
     return f"{row.summary}. {row.differs}".strip()
 
 
-def command_group(group: str, rows: list[Row], rules: list[str]) -> str:
-    """One group of Redis commands: a table of its writes, the other commands, and the notes."""
+def command_group(group: str, rows: list[Row], rules: list[str], noted: dict[str, str]) -> str:
+    """One group of Redis commands: a table of its writes, the other commands, and the notes.
+
+    `noted` has the first command of each long note, and grows.
+    """
     writes, others = [], []
     notes: dict[str, list[str]] = {}
     for row in sorted(rows, key=lambda row: row.name):
@@ -130,7 +145,8 @@ def command_group(group: str, rows: list[Row], rules: list[str]) -> str:
         elif not note:
             others.append(name)
         if note:
-            notes.setdefault(note, []).append(name)
+            notes.setdefault(noted.get(note, note), []).append(name)
+    noted |= {note: f"As for {names[0]}." for note, names in notes.items() if len(note.split()) >= LINKED_WORDS_MIN}
     parts = [f"## {GROUP_TITLES.get(group, group.capitalize())}\n"]
     if writes:
         parts.append(merged_table(["Writes", "Class", "Across regions"], writes))
@@ -156,23 +172,25 @@ def redis_commands() -> str:
     merges = [row.merge for rows in groups.values() for row in rows if row.merge]
     rules = list(dict.fromkeys(rule.text for merge in merges for rule in (merge, *dict(merge.options).values())))
     listed = "".join(f"{number}. {rule}\n" for number, rule in enumerate(rules, 1))
-    tables = (command_group(group, rows, rules) for group, rows in groups.items())
+    noted: dict[str, str] = {}
+    tables = (command_group(group, rows, rules, noted) for group, rows in groups.items())
     return "\n".join([classes, outcomes, *tables, f"## Merge rules\n\n{listed}"])
+
+
+def allowed_cell(allowed: str) -> str:
+    """The values of a setting, without the words that make them part of an error message."""
+    allowed = allowed.removeprefix("a whole number from ").removeprefix("one of ")
+    return allowed.replace("strings like ", "").replace(NAME_ALLOWED, "a [label](#units-and-spelling)")
 
 
 def setting_rows() -> tuple[dict[str, list[str]], dict[str, list[str]]]:
     """The rows of the node settings and of the cluster settings that an operator can change, by path."""
     node = {
-        s.path: [
-            f"`{s.path}`",
-            s.default and f"`{s.default}`",
-            s.description,
-            s.allowed.removeprefix("a whole number from "),
-        ]
+        s.path: [f"`{s.path}`", s.default and f"`{s.default}`", s.description, allowed_cell(s.allowed)]
         for s in SETTINGS
     }
     cluster = {
-        path: [f"`{path}`", kind.default, kind.meaning, kind.allowed]
+        path: [f"`{path}`", kind.default, kind.meaning, allowed_cell(kind.allowed)]
         for path, kind in zip(global_settings.paths(), global_settings.KINDS.values(), strict=True)
         if kind.default != "read-only"
     }
@@ -302,7 +320,7 @@ def command_section(context: click.Context, described: dict[tuple[str, str], str
         names = [f"`{flags.split()[0]}`" for flags, _ in shared]
         if section == COMMON:
             phrases.append(", ".join([*names, *whole_sets]))
-        elif len(shared) >= LINKED_OPTIONS_MIN:
+        elif sum(len(text.split()) for _, text in shared) >= LINKED_WORDS_MIN:
             phrases.append(f"{', '.join(names)} as in {section}")
         else:
             own += shared
@@ -323,54 +341,67 @@ def command_line() -> str:
         if count >= COMMON_OPTION_USES:
             common.setdefault(flags, text)  # only the commonest meaning of a flag
     described = dict.fromkeys(common.items(), COMMON)
+    described[next(record for record in uses if ONE_NODE_HELP in record[1])] = "[Profiles](#profiles)"
     sections = (paragraph for context in contexts for paragraph in command_section(context, described))
     return "\n".join([options_list(sorted(common.items())), *sections])
 
 
 def region_states() -> str:
-    """The health state machine, as a diagram and a table."""
-    steps = [
-        [state.value, step.to.value, signal.value, f"{step.seconds:g} s"]
-        for state, steps in health.TABLE.items()
-        for signal, step in steps.items()
-    ]
-    arrows = "".join(f"    {before} --> {after}: {signal}\n" for before, after, signal, _ in steps)
-    diagram = f"```mermaid\nstateDiagram-v2\n    [*] --> {health.State.HEALTHY.value}\n{arrows}```\n"
-    return f"{diagram}\n{table(['From', 'To', 'When', 'For at least'], steps)}"
+    """The health state machine as a diagram, with the time for which each signal must last."""
+    arrows = ""
+    for state, steps in health.TABLE.items():
+        for signal, step in steps.items():
+            duration = f" ({step.seconds:g} s)" if step.seconds else ""
+            arrows += f"    {state.value} --> {step.to.value}: {signal.value}{duration}\n"
+    return f"```mermaid\nstateDiagram-v2\n    [*] --> {health.State.HEALTHY.value}\n{arrows}```\n"
 
 
 def session_states() -> str:
-    """The state machine of a replication connection."""
-    events: dict[tuple[str, str, str], list[str]] = {}
-    notes = []
+    """The state machine of a replication connection, with a table for each role."""
+    parts = []
     for role, states in protocol.TRANSITIONS.items():
         stays = [{event for event, target in steps.items() if target is state} for state, steps in states.items()]
         anytime = set.intersection(*(each for each in stays if Heartbeat in each))
-        names = ", ".join(sorted(map(protocol.event_name, anytime)))
-        notes.append(f"- For a {role.value}, *any time* stands for: {names}.\n")
+        events: dict[tuple[str, str], list[str]] = {}
         for state, steps in states.items():
             for event, target in steps.items():
                 name = "any time" if event in anytime and target is state else protocol.event_name(event)
-                events.setdefault((role.value, state.value, target.value), []).append(name)
-    rows = ([*step, ", ".join(dict.fromkeys(on))] for step, on in events.items())
-    return f"{table(['Role', 'State', 'Next state', 'Events'], rows)}\n{''.join(notes)}"
+                events.setdefault((state.value, target.value), []).append(name)
+        rows = ([state, ", ".join(dict.fromkeys(on)), target] for (state, target), on in events.items())
+        names = ", ".join(sorted(map(protocol.event_name, anytime)))
+        parts += [
+            merged_table([f"State of a {role.value}", "Events", "Next state"], rows),
+            f"*Any time* stands for: {names}.\n",
+        ]
+    return "\n".join(parts)
 
 
 def http_routes() -> str:
-    """The table of a node's HTTP routes."""
+    """A node's HTTP routes. The Redis command of a data route says what it does, unless a note adds to that."""
 
     def names(words: Iterable[str]) -> str:
         return ", ".join(f"`{word}`" for word in words)
 
-    rows = []
+    data, notes, others = [], "", []
     for method, path, summary, right, spec in endpoints(routes_of(mock.MagicMock())):
         if summary.startswith("For backups:"):  # only `everwrite backup` calls these
             continue
         query = [f"?{each.name}" for each in spec.query if each.name not in ("consistency", "max_staleness")]
         body = {bytes: "bytes", object: "JSON"}.get(spec.body) or names(getattr(spec.body, "__struct_fields__", ()))
-        inputs = "; ".join(filter(None, (names(query), body)))
-        rows.append([f"`{method} {path}`", summary, inputs, names([right] if right else [])])
-    return table(["Route", "Purpose", "Input", "Right"], rows)
+        route, inputs = f"`{method} {path}`", "; ".join(filter(None, (names(query), body)))
+        if path.startswith("/v1/keys"):
+            data.append([route, f"`{right}`", inputs])
+            if re.search(r": |\. ", summary):
+                notes += f"- {route}: {escape(summary)}\n"
+        else:
+            others.append([route, summary, inputs, names([right] if right else [])])
+    return "\n".join(
+        [
+            table(["Data route", "Redis command and right", "Input"], data),
+            notes,
+            table(["Other route", "Purpose", "Input", "Right"], others),
+        ]
+    )
 
 
 BLOCKS: dict[str, Callable[[], str]] = {
