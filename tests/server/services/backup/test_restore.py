@@ -21,7 +21,7 @@ from everwrite.server.services.backup.key_writer import run_retried, sender_of
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
 from everwrite.server.services.backup.restoring import catch_up
-from everwrite.server.tools.cmdline.data.backup import _parse_time
+from everwrite.server.tools.cmdline.data.restore import _parse_time
 from everwrite.server.tools.cmdline.support.node_api import node_session
 from everwrite.types.table import TYPE_NAMES
 from tests.server.services.backup.conftest import moment, serving
@@ -431,7 +431,7 @@ def test_a_rediss_address_is_not_reached_without_tls(ew, server, monkeypatch):
         raise BackupError(f"TLS: {tls}")
 
     ew.backup(server)
-    monkeypatch.setattr("everwrite.server.tools.cmdline.data.backup.redis_client", client)
+    monkeypatch.setattr("everwrite.server.tools.cmdline.data.restore.redis_client", client)
     for scheme, tls in (("redis", False), ("rediss", True)):
         address = f"{scheme}://127.0.0.1:{server.node.ports['redis']}"
         assert f"TLS: {tls}" in ew.refusal(1, "restore", "repo", "--node", server.address, "--redis", address)
