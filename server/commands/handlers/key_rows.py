@@ -16,7 +16,9 @@ from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_after, key_range
 from everwrite.server.commands.resp.arguments import word
 
-_KEYSPACE = Native("keyspace_commands")
+_SCAN = Native("scan_commands")
+_FLUSHES = Native("flush_commands")
+_RENAME = Native("rename_commands")
 _COPIES_VALUE = "Takes time in proportion to the value, which may have about 144 MiB."
 _FLUSH = "ASYNC replies when the keys are gone, like SYNC. Not atomic above 10,000 keys or in a sharded region."
 _PATTERNS = "In a sharded region, the keys that BY and GET name need the hash tag of the sorted key."
@@ -81,41 +83,42 @@ ROWS: tuple[Row, ...] = (
         merge=merges.DELETES, event=deletion_events),
     Row("touch", -2, "readonly fast", "@keyspace", "3.2.1", "Count the keys that exist, and mark them as used",
         syntax="key...", keys=(key_range(1, -1, 1, "RO"),), run=Native("key_commands", "run_exists"), split="sum"),
-    Row("dbsize", 1, "readonly fast listing", "@keyspace", "1.0.0", "Count the keys of the database", run=_KEYSPACE),
+    Row("dbsize", 1, "readonly fast listing", "@keyspace", "1.0.0", "Count the keys of the database",
+        run=Native("key_listing")),
     Row("scan", -2, "readonly listing", "@keyspace", "2.8.0", "Iterate over the keys of the database",
-        syntax="cursor [MATCH pattern] [COUNT count] [TYPE type]", run=_KEYSPACE,
+        syntax="cursor [MATCH pattern] [COUNT count] [TYPE type]", run=_SCAN,
         differs="A cursor works at any node while the one that returned it runs. "
         "A pattern has at most 1024 bytes from its first `*` on."),
     Row("keys", 2, "readonly routed sweeps", "@keyspace @dangerous", "1.0.0", "List the keys that match a pattern",
-        syntax="pattern", run=_KEYSPACE, differs="Not a snapshot above 10,000 keys or in a sharded region."),
-    Row("randomkey", 1, "readonly listing", "@keyspace", "1.0.0", "Get a random key", run=_KEYSPACE,
+        syntax="pattern", run=_SCAN, differs="Not a snapshot above 10,000 keys or in a sharded region."),
+    Row("randomkey", 1, "readonly listing", "@keyspace", "1.0.0", "Get a random key", run=Native("random_key"),
         differs="Uniform only up to 64 keys; beyond that, keys with rare prefixes are more likely."),
     Row("flushdb", -1, "write routed sweeps atomic flush audit", "@keyspace @dangerous", "1.0.0",
-        "Delete all keys of the database", syntax="[ASYNC|SYNC]", run=_KEYSPACE, merge=merges.REMOVES_SEEN, event="",
+        "Delete all keys of the database", syntax="[ASYNC|SYNC]", run=_FLUSHES, merge=merges.REMOVES_SEEN, event="",
         differs=_FLUSH),
     Row("flushall", -1, "write routed sweeps all_databases atomic flush audit", "@keyspace @dangerous", "1.0.0",
-        "Delete all keys of all databases", syntax="[ASYNC|SYNC]", run=_KEYSPACE, merge=merges.REMOVES_SEEN, event="",
+        "Delete all keys of all databases", syntax="[ASYNC|SYNC]", run=_FLUSHES, merge=merges.REMOVES_SEEN, event="",
         differs=_FLUSH),
     Row("swapdb", 3, "write routed fast names_databases", "@keyspace @dangerous", "4.0.0",
         "Swap the keys of two databases", syntax="index other-index", run=key_handlers.swapdb,
         merge=Merge(Outcome.RACE, "As a MOVE of each key: concurrent writes stay in the database that took them."),
         differs="Refused if the two databases have more than 10,000 keys, and in a sharded region."),
     Row("rename", 3, "write atomic", "@keyspace", "1.0.0", "Rename a key", syntax="source destination",
-        keys=(key(1, "RW access delete"), key(2, "OW update")), run=_KEYSPACE, merge=_MOVES_KEY, event=_rename_events,
+        keys=(key(1, "RW access delete"), key(2, "OW update")), run=_RENAME, merge=_MOVES_KEY, event=_rename_events,
         differs=_COPIES_VALUE),
     Row("renamenx", 3, "write fast atomic", "@keyspace", "1.0.0", "Rename a key unless the new name exists",
-        syntax="source destination", keys=(key(1, "RW access delete"), key(2, "OW insert")), run=_KEYSPACE,
+        syntax="source destination", keys=(key(1, "RW access delete"), key(2, "OW insert")), run=_RENAME,
         merge=_MOVES_KEY, event=_rename_events,
         differs=_COPIES_VALUE),
     Row("copy", -3, "write denyoom atomic names_databases", "@keyspace", "6.2.0",
         "Copy a key, also to another database", syntax="source destination [DB index] [REPLACE]",
-        keys=(key(1, "RO access"), key(2, "OW update")), run=_KEYSPACE, merge=_CREATES, event=_copy_events),
+        keys=(key(1, "RO access"), key(2, "OW update")), run=_RENAME, merge=_CREATES, event=_copy_events),
     Row("move", 3, "write fast atomic names_databases", "@keyspace", "1.0.0", "Move a key to another database",
-        syntax="key index", keys=(key(1, "RW access update"),), run=_KEYSPACE, merge=_MOVES_KEY, event=_rename_events,
+        syntax="key index", keys=(key(1, "RW access update"),), run=_RENAME, merge=_MOVES_KEY, event=_rename_events,
         differs=_COPIES_VALUE),
     Row("ew.move", 3, "write fast atomic internal", "@keyspace", "0.2.0",
         "The form in which a node routes MOVE, with both keys", keys=(key(1, "RW access delete"), key(2, "OW insert")),
-        run=_KEYSPACE, sent_as="move", merge=_MOVES_KEY, event=_rename_events),
+        run=_RENAME, sent_as="move", merge=_MOVES_KEY, event=_rename_events),
     Row("sort", -2, "write denyoom routed reads_patterns", "@set @sortedset @list @dangerous", "1.0.0",
         "Sort a list, set or sorted set", syntax=f"{_SORT} [STORE destination]",
         keys=(key(1, "RO access"), key_after("STORE", 2, "OW update")), run=sorting.sort, merge=merges.REPLACES,

@@ -8,7 +8,7 @@ from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 from everwrite.crdt.databases cimport DATABASES
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
-from everwrite.server.commands.handlers.keyspace_commands cimport ALL_DATABASES
+from everwrite.server.commands.handlers.key_listing cimport ALL_DATABASES
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, put_stored_key,
     run_nested, selected_id,

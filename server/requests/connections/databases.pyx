@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t, uint8_t, uintptr_t
 
 from everwrite.crdt.databases cimport DATABASES, INSTANCE_PREFIX_BYTES, database_number, database_of, without_database
 from everwrite.crdt.key_map cimport KeyTable, owning_instance, stored_id
-from everwrite.server.commands.handlers.keyspace_commands cimport copy_database, reserved_key_error, run_copy, run_move
+from everwrite.server.commands.handlers.rename_commands cimport copy_database, reserved_key_error, run_copy, run_move
 from everwrite.server.commands.resp.dispatch cimport (
     Command, KeyWalk, arity_fits, command_of, find_command, keys_begin, keys_next, put_stored_key,
 )

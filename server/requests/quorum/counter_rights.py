@@ -21,7 +21,7 @@ import trio
 
 from everwrite.bindings.ordered_access import bounded_keys, bounded_reclaim
 from everwrite.errors import EverwriteError, Unavailable
-from everwrite.server.commands.handlers.lattice_commands import (
+from everwrite.server.commands.types.bounded_counters.bounded_commands import (
     Want,
     open_quota,
     quota_shares,

@@ -7,9 +7,9 @@ from libc.string cimport memcpy, strcmp
 from everwrite.crdt.databases cimport REGION_TAG_MASK, is_instance
 from everwrite.crdt.key_map cimport KeyTable
 from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
-from everwrite.server.commands.handlers.keyspace_commands cimport (
-    ALL_DATABASES, count_takes_long, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
-)
+from everwrite.server.commands.handlers.flush_commands cimport run_flushall
+from everwrite.server.commands.handlers.key_listing cimport ALL_DATABASES, count_takes_long, keys_in, run_dbsize
+from everwrite.server.commands.handlers.scan_commands cimport run_keys, run_scan
 from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, cursors_init
 from everwrite.server.commands.resp.dispatch cimport Command, Family, arity_fits
 from everwrite.server.commands.resp.resp cimport Parser

@@ -5,7 +5,7 @@ from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memset
 
-from everwrite.server.commands.handlers.keyspace_commands cimport run_scan
+from everwrite.server.commands.handlers.scan_commands cimport run_scan
 from everwrite.server.commands.handlers.internal.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next,

@@ -19,7 +19,7 @@ from everwrite.keys.keyspace cimport SetFlag
 from everwrite.types.strings.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.key_commands cimport delete_unseen
-from everwrite.server.commands.handlers.lattice_commands cimport add_to_bounded
+from everwrite.server.commands.types.bounded_counters.bounded_commands cimport add_to_bounded
 from everwrite.server.commands.handlers.reply_sizes cimport measure_reply
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup, reply_value
 from everwrite.server.commands.resp.replies cimport (

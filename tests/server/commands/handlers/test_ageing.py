@@ -12,7 +12,7 @@ import pytest
 from everwrite.bindings.access import system_items, system_set
 from everwrite.server.commands.auth import directory
 from everwrite.server.commands.auth.policy import Policy
-from everwrite.server.commands.handlers import keyspace_commands
+from everwrite.server.commands.handlers import flush_commands
 from tests.support.compiled import patch_compiled
 from tests.support.regions import regions
 from tests.support.sampling import FIRST_SEED, sized
@@ -183,7 +183,7 @@ def test_a_login_reads_no_other_user():
 
 def test_a_flush_reads_the_index_catalog_only_if_it_has_a_record(node, monkeypatch):
     drops = []
-    patch_compiled(monkeypatch, f"{keyspace_commands.__name__}.drop_flushed", lambda *_: drops.append(None))
+    patch_compiled(monkeypatch, f"{flush_commands.__name__}.drop_flushed", lambda *_: drops.append(None))
     for number in range(3000):
         system_set(node.store, b"indexes/0/%d" % number, b"")
     node.pipeline([("flushdb",), ("flushall",)])

@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from everwrite.errors import EverwriteError, Unavailable, UnreachableError
-from everwrite.server.commands.handlers.lattice_commands import quota_shares, rights_wanted
+from everwrite.server.commands.types.bounded_counters.bounded_commands import quota_shares, rights_wanted
 from everwrite.server.control.region_health import drains as drains_module
 from everwrite.server.control.region_health.drains import SILENCE_SECONDS, Drains
 from everwrite.server.requests.quorum import counter_rights as rights_module

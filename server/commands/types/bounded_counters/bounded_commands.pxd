@@ -1,4 +1,4 @@
-"""Commands on what Redis doesn't have: siblings, bounded counters, and the type of a key as stores merge it."""
+"""Commands on bounded counters and quotas."""
 
 from libc.stdint cimport int64_t
 

@@ -1,22 +1,14 @@
-"""Commands on siblings, bounded counters and types; see lattice_commands.pxd."""
+"""EW.BCOUNTER, EW.QUOTA and increments of bounded counters, with the requests for rights that they cause."""
 
-from cpython.bytes cimport PyBytes_AS_STRING
 from libc.stdint cimport INT64_MIN, int64_t, uint64_t
 
-from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
-from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_LAST, KIND_MULTI, KIND_STRING, head_count, head_deadline, row_live, wide_t,
-)
+from everwrite.crdt.state cimport KIND_BOUNDED, head_deadline, wide_t
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
-from everwrite.keys.generic cimport op_expire_at, op_type
-from everwrite.keys.keyspace cimport SetFlag
+from everwrite.keys.generic cimport op_expire_at
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
+from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error
-from everwrite.server.commands.resp.resp cimport (
-    reply_array, reply_error, reply_integer, reply_null, reply_ok, reply_raw, reply_simple,
-)
-from everwrite.types.strings.siblings cimport op_sibling_write, op_siblings
+from everwrite.server.commands.resp.resp cimport reply_array, reply_error, reply_integer, reply_null
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
@@ -24,13 +16,6 @@ from everwrite.util.status cimport Status
 
 from collections.abc import Callable
 from typing import NamedTuple
-
-from everwrite.bindings.siblings import siblings
-from everwrite.errors import EverwriteError, TokenError
-from everwrite.server.commands.resp.resp import encode
-from everwrite.server.common.settings.token_keys import tokens_of
-from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.types.table import KIND_NAMES
 
 
 class Want(NamedTuple):
@@ -52,100 +37,6 @@ cdef enum:
     # Of the amount that was taken last: with fewer rights than so many times as much, others are asked for some.
     RIGHTS_AHEAD = 20
     QUOTA_SECONDS_MAX = 366 * 86400
-
-_LATTICES = [name.encode() for name in KIND_NAMES]
-_LATTICES[KIND_MULTI] = b"siblings"
-cdef const char* lattices[KIND_LAST + 1]
-for _lattice_kind, _lattice_name in enumerate(_LATTICES):
-    lattices[_lattice_kind] = PyBytes_AS_STRING(_lattice_name)
-
-
-cdef void run_siblings(Store store, Call* call) noexcept nogil:
-    cdef int count = op_siblings(store.keyspace, call.args[1])
-    if count < 0:
-        reply_status(call.reply, count)
-        return
-    note_lookup(call, count > 0)
-    if count == 0:
-        reply_null(call.reply)
-    else:
-        _reply_siblings(store, call)
-
-
-cdef void _reply_siblings(Store store, Call* call) noexcept with gil:
-    cdef bytes encoded
-    cdef Slice key = call.args[1]
-    try:
-        found = siblings(store, key.data[: key.size])
-        names = origin_names(store)
-        values = []
-        for each in found.values:
-            region, node = names.get(each.origin, (None, None))
-            values.append({
-                "value": each.value, "region": region, "node": node, "at_ms": each.timestamp >> 16,
-                "origin": f"{each.origin:016x}", "timestamp": str(each.timestamp),
-            })
-        encoded = encode(
-            {"context": tokens_of(store).encode(found.context), "values": values}, call.reply.protocol
-        )
-        reply_raw(call.reply, <const char*>encoded, len(encoded))
-    except EverwriteError:
-        reply_error(call.reply, b"ERR the values of the key can't be read")
-
-
-cdef int _load_context(Store store, Slice text, Vector* seen) noexcept with gil:
-    try:
-        vector_load(seen, tokens_of(store).decode(text.data[: text.size]))
-    except TokenError:
-        return Status.ERR_DECODE
-    except MemoryError:
-        return Status.ERR_MEMORY
-    return Status.OK
-
-
-cdef void run_resolve(Store store, Call* call) noexcept nogil:
-    cdef Vector seen
-    cdef Slice old
-    cdef bint found
-    cdef int status
-    vector_init(&seen)
-    status = _load_context(store, call.args[2], &seen)
-    if status == Status.ERR_DECODE:
-        reply_error(call.reply, b"ERR the context must be one that EW.SIBLINGS has answered; nothing was changed")
-    else:
-        if status == Status.OK:
-            status = op_sibling_write(
-                store.keyspace, call.args[1], call.args[3], SetFlag.SET_KEEPTTL, 0, &seen, &old, &found
-            )
-        if status == Status.ERR_GUARD:
-            reply_error(call.reply, b"BEHIND this node lacks some of what the context names; nothing was done: try "
-                        b"again, or ask another node")
-        elif status < 0:
-            reply_status(call.reply, status)
-        else:
-            reply_ok(call.reply)
-    vector_free(&seen)
-
-
-cdef void run_lattice(Store store, Call* call) noexcept nogil:
-    cdef int kind = op_type(store.keyspace, call.args[1])
-    cdef size_t i
-    if kind < 0:
-        reply_status(call.reply, kind)
-        return
-    if kind == KIND_STRING and store.keyspace.has_policies and head_count(&store.keyspace.head, KIND_MULTI):
-        kind = KIND_MULTI  # increments that are concurrent with a SET are one of its siblings
-    if kind == KIND_STRING:
-        for i in range(store.keyspace.head.size):
-            if row_live(&store.keyspace.head.rows[i]):
-                reply_simple(call.reply, b"counter")
-                return
-        reply_simple(call.reply, b"register")
-    else:
-        reply_simple(call.reply, lattices[kind])
-
-
-# ---- bounded counters ----
 
 
 cdef int64_t _rights(Store store) noexcept nogil:

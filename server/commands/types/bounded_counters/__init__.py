@@ -1,0 +1,1 @@
+"""Commands on bounded counters, and on the quotas that are made of them."""
