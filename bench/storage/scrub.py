@@ -97,7 +97,7 @@ async def run(folder: Path, megabytes: int, seconds: float) -> None:
         for part in range(megabytes):
             node.store.update({b"cold:%d:%d" % (part, number): os.urandom(1000) for number in range(1000)})
             await trio.lowlevel.checkpoint()
-        await trio.to_thread.run_sync(node.store.reclaim_space)
+        await trio.to_thread.run_sync(node.store.maintenance.reclaim_space)
         began = time.process_time()
         await node.web.scrubber.scrub(math.inf)
         share = (time.process_time() - began) * DEFAULT_RATE / node.web.scrubber.record.scrubbed_bytes

@@ -28,7 +28,7 @@ cdef class Maintenance:
     cdef uint64_t log_keep_bytes        # UINT64_MAX: what members lack
     cdef int64_t log_keep_ms            # 0: however old
     cdef uint64_t memtable_bytes
-    cdef uint64_t replay_bytes          # see `Store.limit_replay`
+    cdef uint64_t replay_bytes          # see `limit_replay`
     cdef uint64_t frozen_at             # log position of the newest freeze
     cdef dict durable_vector
     cdef int64_t last_sync_ms

@@ -171,7 +171,7 @@ cdef class Maintenance:
         return time.monotonic() < self.disk.throttled_until
 
     def has_room_to_free(self):
-        """As the method of `Store`."""
+        """Whether the disk has room for the deletion markers of more calls of `Store.free_deleted`."""
         return not self.disk.is_tight or not (
             self.keys.lsm.wants_freeze() or self.keys.lsm.flushable_bytes() or self._is_throttled()
         )
@@ -410,7 +410,7 @@ cdef class Maintenance:
         return readers.is_unread and self.keys.log.wal.end - self.frozen_at > 2 * data_bytes
 
     def stable_position(self):
-        """As `Store.stable_log_position`."""
+        """The position before which no member lacks the log, by the horizon; None if it was cut past one."""
         return log_retention.stable_position(list(self.keys.log.index), self.keys.horizon.common)
 
     def _cut_segment(self, uint64_t position):
@@ -567,9 +567,43 @@ cdef class Maintenance:
             self.keys.unlock()
         self.keys.errors.check(status)
 
-    # ---- returning disk space; as the methods of `Store` ----
+    # ---- controls for the store's owner ----
 
-    def reclaim_space(self, bint truncate_log):
+    @property
+    def writers_look(self):
+        """Whether the writers check `Store.crowded` themselves."""
+        return self.writers_look
+
+    @writers_look.setter
+    def writers_look(self, bint value):
+        self.writers_look = value
+
+    def set_log_eviction(self, bint evicts):
+        """Choose whether all but the last 8 MiB of the log leave the page cache. Only for durability `always`.
+
+        It makes writes cheaper, and a reader that is further behind has to wait for the device.
+        """
+        self.keys.log.wal.evicts = evicts
+
+    @property
+    def before_flush(self):
+        """None, or a function that is called before memory tables are flushed, which cuts what a restart replays."""
+        return self.before_flush
+
+    @before_flush.setter
+    def before_flush(self, value):
+        self.before_flush = value
+
+    def limit_replay(self, uint64_t size):
+        """Also flush the memtable after each `size` bytes of log (0: stop), so that a replay of the log is short."""
+        self.replay_bytes = size
+
+    def reclaim_space(self, *, bint truncate_log=False):
+        """As `Store.compact_all`, for a running node: it first waits until the writes so far are committed.
+
+        The log is cut to its retention, or with `truncate_log` to what recovery needs. Returns False, with nothing
+        merged, if the writes stay uncommitted for 5 seconds. Raises StorageError.
+        """
         self.keys.errors.check_usable()
         if truncate_log:
             self._begin_segment()
@@ -580,6 +614,7 @@ cdef class Maintenance:
         return True
 
     def trim_log(self, bint flush):
+        """Cut the log to its retention. With `flush`, also flush the memtable if it alone keeps much of the log."""
         cdef uint64_t retained = self._retained_from(self.log_keep_bytes)
         if flush and retained > flushed_position(self.keys) + MaintenanceTuning.STALE_LOG_BYTES:
             self._flush_committed()

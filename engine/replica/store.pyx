@@ -18,7 +18,6 @@ from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init,
 from everwrite.crdt.digest cimport leaves_bytes, leaves_root
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM
 from everwrite.types.bounded_counters.bounded_counters cimport BoundedCounters
 from everwrite.keys.changes.change_log cimport ChangeLog
@@ -38,32 +37,27 @@ from everwrite.replica.sharding.holdings cimport FILLED, UNFILLED, unfilled_part
 from everwrite.replica.space.horizon cimport raise_horizon
 from everwrite.replica.identity_file cimport IdentityFile
 from everwrite.replica.receiving.inbound cimport BatchApplier
-from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.sharding.partition_stats cimport partition_sum
 from everwrite.replica.sharding.purge cimport Purger
 from everwrite.replica.sending.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport recover
-from everwrite.replica.sharding.relocation cimport relocate
-from everwrite.replica.sending.resync cimport wanted_partitions
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_init
 from everwrite.wal.format cimport WAL_HEADER_BYTES
 
-from everwrite.crdt.clock import covers
 from everwrite.crdt.selection import select_changes
-from everwrite.errors import ClosedError, EverwriteError, LogCutError, StorageError
+from everwrite.errors import EverwriteError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
-from everwrite.replica.space.garbage import estimate_garbage
 from everwrite.replica.receiving.pull_ahead import needs_ahead
-from everwrite.replica.identity import PlacementState
 from everwrite.replica.log import log_retention
 from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.replica.sending.resync import read_state, resync_batches
-from everwrite.replica.sending.stream import Stream
+from everwrite.replica.sending.stream_start import open_stream
+from everwrite.replica.statistics import store_statistics
 from everwrite.wal.recovery import SEGMENT_BYTES_MIN
 
 DURABILITIES = ("always", "interval", "os")
@@ -214,7 +208,8 @@ cdef class Store:
         return self.keyspace
 
     @property
-    def _maintenance(self):
+    def maintenance(self):
+        """The store's `Maintenance`, which has the controls of its background work."""
         return self.maintenance
 
     def _file(self, name):
@@ -322,35 +317,10 @@ cdef class Store:
     def crowded(self):
         """Whether writers outrun the flush of memory tables, and should wait.
 
-        A writer waits in its commit then, which may take seconds. Who has better to do than that sets `writers_look`,
-        and looks here before it writes: then no commit waits before there is twice as much.
+        A writer waits in its commit then, which may take seconds. Who has better to do than that sets
+        `maintenance.writers_look`, and looks here before it writes: then no commit waits before there is twice as much.
         """
         return self.maintenance.crowded()
-
-    @property
-    def writers_look(self):
-        """Whether the writers check `crowded` themselves."""
-        return self.maintenance.writers_look
-
-    @writers_look.setter
-    def writers_look(self, bint value):
-        self.maintenance.writers_look = value
-
-    def set_log_eviction(self, bint evicts):
-        """Choose whether all but the last 8 MiB of the log leave the page cache. Only for durability `always`.
-
-        It makes writes cheaper, and a reader that is further behind has to wait for the device.
-        """
-        self.log.wal.evicts = evicts
-
-    @property
-    def before_flush(self):
-        """None, or a function that is called before memory tables are flushed, which cuts what a restart replays."""
-        return self.maintenance.before_flush
-
-    @before_flush.setter
-    def before_flush(self, value):
-        self.maintenance.before_flush = value
 
     def maintain(self):
         """What the background threads do, ten times a second; call it when opened with `background=False`.
@@ -373,26 +343,9 @@ cdef class Store:
         """Merge all that is held into one run; cut the log to what recovery needs, unless `keep_log`."""
         self.maintenance.compact_all(keep_log)
 
-    def estimate_garbage(self):
-        """Estimate from a sample how many bytes of table files `reclaim_space` would free."""
-        self.errors.check_usable()
-        return estimate_garbage(self.keyspace)
-
-    def reclaim_space(self, *, bint truncate_log=False):
-        """As `compact_all`, for a running node: it first waits until the writes so far are committed.
-
-        The log is cut to its retention, or with `truncate_log` to what recovery needs. Returns False, with nothing
-        merged, if the writes stay uncommitted for 5 seconds. Raises StorageError.
-        """
-        return self.maintenance.reclaim_space(truncate_log)
-
-    def trim_log(self, *, bint flush):
-        """Cut the log to its retention. With `flush`, also flush the memtable if it alone keeps much of the log."""
-        self.maintenance.trim_log(flush)
-
-    def stable_log_position(self):
-        """The position before which no member lacks the log, by the horizon; None if it was cut past one."""
-        return self.maintenance.stable_position()
+    def _checkpoint(self):
+        self.maintenance.freeze()
+        self.maintenance.flush_frozen(force=True)
 
     def commit_log(self):
         """Make all that was applied or written reach the log, as durably as this store was opened for.
@@ -400,10 +353,6 @@ cdef class Store:
         Raises StorageError when that fails; the store serves nothing from then on.
         """
         self.committer.checked_commit(0)
-
-    def limit_replay(self, uint64_t size):
-        """Also flush the memtable after each `size` bytes of log (0: stop), so that a replay of the log is short."""
-        self.maintenance.replay_bytes = size
 
     def enable_lifetime_records(self, bint enabled=True):
         """Choose whether TTLs are written as entries, which release 0.6 cannot read, or as registers."""
@@ -415,10 +364,6 @@ cdef class Store:
         """From now on, deleting a large collection only hides its entries. The caller has to call `free_deleted`."""
         self.keyspace.defers_clears = True
         self.disk.frees_deleted = False
-
-    def has_room_to_free(self):
-        """Whether the disk has room for the deletion markers of more calls of `free_deleted`."""
-        return self.maintenance.has_room_to_free()
 
     def free_deleted(self, int limit=1000):
         """Free about `limit` entries of deleted collections. Returns how many: fewer than `limit` when done."""
@@ -624,38 +569,7 @@ cdef class Store:
 
     def statistics(self):
         """Counters and sizes as a flat dict of name to int."""
-        numbers = {
-            "keys": self.keyspace.live_keys,
-            "local_changes": self.keyspace.local_changes,
-            "applied_changes": self.keyspace.applied_changes,
-            "duplicate_changes": self.keyspace.duplicate_changes,
-            "conflicts_lww": self.keyspace.conflicts_lww,
-            "conflicts_type": self.keyspace.conflicts_type,
-            "conflicts_add_remove": self.keyspace.conflicts_add_remove,
-            "siblings_unseen": self.keyspace.siblings_unseen,
-            "rank_indexes_made": self.keyspace.order.ranks_made,
-            "rank_entries_visited": self.keyspace.order.rank_steps,
-            "sampling_walks": self.sampler.walks,
-            "pulled_bytes_kept": self.receiver.staging.kept_bytes,
-            "join_lacks_bytes": self.receiver.joins.lacking_bytes(),
-            "pulls": self.receiver.pulls,
-            "resyncs": self.receiver.resyncs,
-            "log_start": self.log.wal.start,
-            "log_end": self.log.wal.end,
-            "log_durable": self.log.wal.durable,
-            "log_bytes": self.log.wal.end - self.log.wal.start,
-            "log_appended_bytes": self.log.wal.appended_bytes,
-            "log_torn_bytes": self.torn_bytes,
-            "syncs": self.log.wal.syncs,
-            "sync_nanoseconds": self.log.wal.sync_nanoseconds,
-            "clock_ahead_ms": clock_of(self).ahead_ms,
-            "read_only": int(
-                self.errors.log_full or self.errors.refused == Status.ERR_READ_ONLY or self.log.guard.local_until == 0
-            ),
-        }
-        numbers.update(self.keyspace.lsm.statistics())
-        numbers.update(self.disk.statistics())
-        return numbers
+        return store_statistics(self)
 
     # ---- sending ----
 
@@ -668,42 +582,7 @@ cdef class Store:
         Raises LogCutError when the log no longer reaches back that far, or this store may have collected what
         the receiver still has: use `resync_batches` first.
         """
-        if self.errors.closed:
-            raise ClosedError(f"{self.errors.path}: the store is closed")
-        wanted = None if store_ids is None else set(store_ids)
-        partitions, bits = wanted_partitions(self.keyspace, store_ids, partitions, bits)
-        with nogil:
-            self.lock()
-        index = list(self.log.index)
-        horizons = self.keyspace.horizon
-        self.unlock()
-        horizon = horizons.without(withheld).highest
-        if partitions is not None and wanted is not None:
-            # What others had behind them when this store collected it, they tell the receiver themselves.
-            horizon = {origin: stamp for origin, stamp in horizon.items() if origin >> 16 in wanted}
-        if not covers(since, horizon):
-            raise LogCutError(
-                f"{self.errors.path}: the receiver lacks what lies behind the horizon; a full resync is needed"
-            )
-        best = None
-        for position, vector in index:
-            if all(
-                since.get(origin, 0) >= timestamp
-                for origin, timestamp in vector.items()
-                if wanted is None or origin >> 16 in wanted
-            ):
-                best = position
-            else:
-                break
-        if best is None:
-            raise LogCutError(
-                f"{self.errors.path}: the log was cut past what the receiver holds; a full resync is needed"
-            )
-        try:
-            return Stream(self, read_log(self.keyspace, best), since, store_ids, partitions, bits)
-        except LogCutError as error:
-            self.maintenance.bypass_log_damage(best, error)
-            raise
+        return open_stream(self, since, store_ids, partitions, bits, withheld)
 
     def resync_batches(
         self, since, store_ids=None, partitions=None, int bits=0, progress=None, withheld=None, cursor=None
@@ -829,63 +708,6 @@ cdef class Store:
     def has_displaced_keys(self):
         """Whether a hash tag or a pinned bucket has decided the partition of any key here."""
         return self.keyspace.displaced
-
-    def set_placement(self, PlacementRule rule not None, state=PlacementState.FINAL):
-        """Switch to another placement rule, durably, and record its `PlacementState`. A switch reads every key.
-
-        No key is added or dropped, so a store that holds only some partitions needs `everwrite ring migrate` instead.
-        Streams that are open keep the old rule. Raises StorageError.
-        """
-        state = PlacementState(state)
-        self.errors.check_usable()
-        if rule != self.keyspace.placement and self.keyspace.selective:
-            # Replay depends on which keys were unfilled, so no frame of the old rule may be replayed under the new one.
-            self._checkpoint()
-        if self._relocate(rule, state):
-            self._checkpoint()
-
-    def switch_placement(self, PlacementRule rule not None):
-        """Like `set_placement`, but flushes only committed writes. Either all partitions must be filled, or none.
-
-        Returns False, without switching, while a replay of the log would still mark partitions. That starts a flush:
-        try again later.
-        """
-        self.errors.check_usable()
-        if self.keyspace.marked_at and self.keyspace.marked_at >= flushed_position(self.keyspace):
-            self._flush_soon()
-            return False
-        if self._relocate(rule, PlacementState.FINAL):
-            self._flush_soon()  # or else the next open would read every key again
-        return True
-
-    def _relocate(self, PlacementRule rule, state):
-        """Switch rules under the lock. Returns whether any key has changed its leaf."""
-        cdef bint switches = rule != self.keyspace.placement, moved = False
-        with nogil:
-            self.lock()
-        try:
-            before = self.keyspace.placement
-            moved = switches and relocate(self.keyspace, rule)
-            try:
-                self.identity_file.record_placement(rule.encode(), state)
-            except BaseException:
-                if switches:
-                    relocate(self.keyspace, before)
-                raise
-        finally:
-            self.unlock()
-        return moved
-
-    def _flush_soon(self):
-        self.maintenance.freeze()
-        if self.maintenance.thread is None:
-            self.maintenance.flush_frozen()
-        else:
-            self.maintenance.wake.set()
-
-    def _checkpoint(self):
-        self.maintenance.freeze()
-        self.maintenance.flush_frozen(force=True)
 
     def mark_unfilled(self, bytes partitions not None, int bits):
         """Note that this store may lack keys of some of 2 ** `bits` partitions (see `partitions.PartitionSet`).

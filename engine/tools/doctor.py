@@ -35,6 +35,7 @@ from everwrite.integrity.salvage import Absences, SalvageStore, whole_frames, wr
 from everwrite.integrity.table_salvage import scanned_blocks
 from everwrite.replica.identity import Identity, PlacementState, decode_identity, encode_identity
 from everwrite.replica.log.frames import refuse_newer_frame
+from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.storage import manifest as manifests
 from everwrite.storage.table_scan import TableScan
 from everwrite.storage.table_verify import readable_entries, table_flushes, verify_table
@@ -468,7 +469,7 @@ class _Rescue:
         with open_database(
             target, "os", max_clock_drift_ms=_ANY_DRIFT_MS, pack_bytes=pack_bytes, table_bytes=table_bytes
         ) as db:
-            db.set_placement(*self.patient.placement())
+            set_placement(db, *self.patient.placement())
             absences.mark(db)
             for batch in store.resync_batches({}):
                 # Only a store that lost nothing may say that it has all of an origin's updates.

@@ -296,7 +296,7 @@ class Node:
                     admit()
                 if tls is not None:
                     nursery.start_soon(tls.run)
-                self.store.writers_look = True
+                self.store.maintenance.writers_look = True
                 nursery.start_soon(
                     serve_frontend,
                     frontend,
@@ -378,7 +378,7 @@ class Node:
         self.core.healer.poll()
         self.causality.whole_reads.review()
         self.redis.access.review()
-        self.store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
+        self.store.maintenance.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
         self._peering.sweep_waits()
         self.redis.control.idle_clients.sweep(trio.current_time())
 
@@ -398,7 +398,7 @@ class Node:
 
     def _remove_some(self, limit: int) -> bool:
         """One step of `_remove_dead`. Returns whether more is left."""
-        more = self.store.has_room_to_free() and self._freeing.step(FREED_PER_REAPED * limit)
+        more = self.store.maintenance.has_room_to_free() and self._freeing.step(FREED_PER_REAPED * limit)
         if self.core.clock.write_refusal():
             return more
         until_ms = self.messaging.pubsub.reported_expiry_ms()

@@ -15,6 +15,7 @@ import pytest
 from everwrite.api.database import open_database
 from everwrite.crdt.placement import PlacementRule
 from everwrite.reconcile import Initiator, Responder
+from everwrite.replica.sharding.placement_switch import set_placement
 from tests.cluster.processes import Region, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.cluster.stopped import check_stopped
@@ -46,7 +47,7 @@ def test_embedded_stores_sync_with_the_previous_release(tmp_path: Path, rule: Pl
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process,
         open_database(tmp_path / "new", "os") as db,
     ):
-        db.set_placement(rule)
+        set_placement(db, rule)
 
         def old(expression: str) -> Any:
             assert process.stdin is not None
@@ -87,7 +88,7 @@ def test_the_release_refuses_a_store_with_hash_tags(release: str, tmp_path: Path
     command = [release, "-I", "-c", SERVANT, str(tmp_path)]
     for rule, refused in ((PlacementRule(8), True), (PlacementRule(), False)):
         with open_database(tmp_path, pack_bytes=0) as db:
-            db.set_placement(rule)
+            set_placement(db, rule)
             db[b"{tag}key"] = b"value"
         outcome = subprocess.run(command, input="db.verify().ok\n", capture_output=True, text=True, check=False)
         assert "identity of format version 2" in outcome.stderr if refused else outcome.stdout == "True\n"

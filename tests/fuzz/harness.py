@@ -41,7 +41,9 @@ class Runner:
     def run(self, commands):
         """The replies, in RESP2, to commands that are lists of words."""
         self._replies.clear()
-        self.frontend.serve_forward(1, next(self._batches), 2, 10**9, b"".join(request(*each) for each in commands))
+        self.frontend.batches.serve_forward(
+            1, next(self._batches), 2, 10**9, b"".join(request(*each) for each in commands)
+        )
         while self.frontend.tick():
             pass
         return b"".join(each for each in self._replies if isinstance(each, bytes))

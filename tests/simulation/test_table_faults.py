@@ -91,7 +91,7 @@ def test_a_transfer_of_states_keeps_its_link_while_a_table_is_unreadable(transfe
     source.perform(source.replicator.local_write(source.enter()))
     region.wait(0.2)
     keep_system_resident(source.store.database)
-    assert source.store.reclaim_space(truncate_log=transfer == "resyncs")
+    assert source.store.maintenance.reclaim_space(truncate_log=transfer == "resyncs")
     source.disk.files.fail("read", path=".table", times=-1)
     region.network.heal(source, behind)
     behind.start()
@@ -115,7 +115,7 @@ def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table():
     source.store.put_many((b"a%03d" % number, region.world.random.randbytes(1000)) for number in range(400))
     assert region.incr(source) == 1
     region.wait(0.5)
-    assert behind.store.reclaim_space(truncate_log=True)
+    assert behind.store.maintenance.reclaim_space(truncate_log=True)
     for node in source, other:
         region.network.cut(node, behind)
     behind.crash()
@@ -123,7 +123,7 @@ def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table():
     source.store.put(KEY, b"2")
     source.perform(source.replicator.local_write(source.enter()))
     region.wait(0.2)
-    assert source.store.reclaim_space(truncate_log=True)
+    assert source.store.maintenance.reclaim_space(truncate_log=True)
     region.network.heal(source, behind)
     behind.disk.may_be_damaged = True
     behind.start()

@@ -8,6 +8,7 @@ from typing import Any
 
 from everwrite.crdt.placement import PlacementRule
 from everwrite.replica.identity import PlacementState
+from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.ring.membership import RingSetup
@@ -24,7 +25,7 @@ class PlacedNode(StoreNode):
 
     def make_store(self, store_id: int) -> Any:
         store = super().make_store(store_id)
-        store.set_placement(*self.network.starts[self.name])
+        set_placement(store, *self.network.starts[self.name])
         return store
 
     def errors(self) -> set[str]:

@@ -135,7 +135,7 @@ class Scrubber:
         for store in (self._store, self._journal()):
             with suppress(EverwriteError):
                 if store is not None and path == place(store.path, "wal"):
-                    return store.reclaim_space(truncate_log=True)
+                    return store.maintenance.reclaim_space(truncate_log=True)
                 if store is not None and path in (place(store.path, "IDENTITY"), place(store.path, "tables/manifest")):
                     LiveTables(store).rewrite_metadata()
                     return True

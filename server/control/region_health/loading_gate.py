@@ -34,7 +34,7 @@ class LoadingGate:
         if (closed, holds) == (self.closed, self.holds):
             return
         self.closed, self.holds = closed, holds
-        self._frontend.set_loading(closed, holds)
+        self._frontend.client_control.set_loading(closed, holds)
         for callback in () if closed else self.on_open:
             callback()
         if not holds:

@@ -400,7 +400,7 @@ class Tenures:
         if (ring := self._membership.ring) is not None and ring is not self._limited_by:
             self._limited_by, node = ring, self._membership.identity.node
             is_source = any(node in ring.assignments[partition].current for partition in ring.moving())
-            self._database.limit_replay(REBALANCE_REPLAY_BYTES if is_source else 0)
+            self._database.maintenance.limit_replay(REBALANCE_REPLAY_BYTES if is_source else 0)
 
     def _throttle(self) -> None:
         """Bound the memtables that wait for a commit: pause the streams that the commit cannot depend on."""

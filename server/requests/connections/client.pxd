@@ -99,5 +99,5 @@ cdef class Client:
     cdef public str lib_version
     cdef public str endpoint_type       # as given to CLIENT MAINT_NOTIFICATIONS ON; None: it takes no notices
     cdef int regions
-    cdef object trace                   # see `Frontend.serve_forward`
+    cdef object trace                   # see `ForwardedBatches.serve_forward`
     cdef object gate                    # likewise

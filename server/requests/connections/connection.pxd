@@ -198,7 +198,7 @@ cdef struct ServedBatch:
     int region                  # nonzero if another region has sent it: a number for that region
     bint loops                  # its token is the number of a batch of this node itself
     bint roams                  # its commands may be forwarded
-    bint traced                 # its `Client` has a trace; see `Frontend.serve_forward`
+    bint traced                 # its `Client` has a trace; see `ForwardedBatches.serve_forward`
     bint selects                # `selectable` applies
     bint split                  # some of its replies may have been sent ahead; see routing/shared_batches.pxd
     size_t behind               # bytes of the batch behind its input, which other connections run

@@ -219,7 +219,7 @@ cdef class Connections:
         return False
 
     def dismiss(self, Client client not None):
-        """Close a connection between two commands; see `Frontend.dismiss`."""
+        """Close a connection between two commands; see `ClientControl.dismiss`."""
         if not client.closed and is_open(client.connection):
             socket_dismiss(client.connection)
             if not client.connection.lists.touched:

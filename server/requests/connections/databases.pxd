@@ -42,7 +42,7 @@ cdef inline int call_database(const Connection* c, const Command* command, const
     cdef int found = database_of_keys(command, &c.parser, table)
     cdef int view = c.session.database
     if view and not found & REGION_TAG_MASK and database_number(found) == database_number(view):
-        return view     # the `view` of `Frontend.serve_forward`
+        return view     # the `view` of `ForwardedBatches.serve_forward`
     return as_sender_sees(c, found)
 
 

@@ -251,7 +251,7 @@ class Intake:
             return None
         keys, home_of = keys_of(command.words), self._stages.homes.home_of
         writes = row.writes and self._forwarder.is_enabled
-        targets = zip(keys, self._frontend.targets(keys, command.level.routed_as, writes=writes), strict=True)
+        targets = zip(keys, self._frontend.cluster.targets(keys, command.level.routed_as, writes=writes), strict=True)
         places = [key if isolate and to < 0 else (to, row.writes and home_of(key)) for key, to in targets]
         return Split(command.words, places)
 

@@ -77,7 +77,7 @@ class Stages:
         """The level that decides which node runs a command. A node with a damaged table prefers the leader's copy."""
         level, led = command.level.routed_as, Level.LOCAL_QUORUM
         if level is Level.ONE and self.is_damaged():
-            return led if all(to > 0 for to in self.frontend.targets(keys_of(command.words), led)) else level
+            return led if all(to > 0 for to in self.frontend.cluster.targets(keys_of(command.words), led)) else level
         return level
 
     async def run(self, command: Command, deadline: float) -> Answer | None:
@@ -109,7 +109,7 @@ class Stages:
 
     def _runs_here(self, command: Command, keys: list[bytes]) -> bool:
         level = self.routed_as(command)
-        if here := all(self.frontend.executes(key, level) for key in keys):
+        if here := all(self.frontend.cluster.executes(key, level) for key in keys):
             # Every stage reads the keys' heads. Damage must show now, while another node can take the command.
             self.store.question(keys)
         return here

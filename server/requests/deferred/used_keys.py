@@ -45,7 +45,7 @@ def _names_database(row: Row, words: list[bytes]) -> bool:
 
 
 class UsedKeys:
-    """A trace, as in `Frontend.serve_forward`, over the runs of one command. It consults `home_trace` first.
+    """A trace, as in `ForwardedBatches.serve_forward`, over the runs of one command. It consults `home_trace` first.
 
     `bars(keys)`: whether the command will be refused these keys. `is_current(key)`: whether a key needs no wait.
     `is_strict`: no other key may be read without one.

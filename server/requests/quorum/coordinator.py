@@ -105,7 +105,9 @@ class Coordination:
         if region.members != before.members:
             self._place()
         elif region.alive == before.alive and region.recovering == before.recovering:
-            self._frontend.set_members(self._frontend.quorums.alive, self.members.acked, recovering=self.recovering)
+            self._frontend.cluster.set_members(
+                self._frontend.quorums.alive, self.members.acked, recovering=self.recovering
+            )
             return
         self._count()
 
@@ -125,8 +127,10 @@ class Coordination:
     def without_ring(self, partitions: int) -> None:
         """This node knows no ring yet: until it does nothing is served, at any level. Before clients come."""
         nobody, self._served = [0] * partitions, 0
-        self._frontend.set_ring(1, partitions.bit_length() - 1, bitmap_of((), partitions), nobody, nobody, nobody)
-        self._frontend.set_routes([[]] * partitions)
+        self._frontend.cluster.set_ring(
+            1, partitions.bit_length() - 1, bitmap_of((), partitions), nobody, nobody, nobody
+        )
+        self._frontend.cluster.set_routes([[]] * partitions)
         self._count()
 
     def _place(self) -> None:
@@ -163,7 +167,7 @@ class Coordination:
             ring.partitions,
         )
         self._served = int.from_bytes(serving, "little")
-        self._frontend.set_ring(
+        self._frontend.cluster.set_ring(
             ring.epoch,
             ring.bits,
             serving,
@@ -172,7 +176,7 @@ class Coordination:
             [mask(sets[1]) if len(sets) > 1 else 0 for sets in write_sets],
         )
         routes = [[numbers[name] for name in ring.coordinators(each)] for each in partitions]
-        self._frontend.set_routes(routes, moved=moved)
+        self._frontend.cluster.set_routes(routes, moved=moved)
         self._count()
         self.leadership.place(members)
         self._place_cache(renumbered=moved is not None)
@@ -263,7 +267,7 @@ class Coordination:
 
     def executes(self, key: bytes, level: Level) -> bool:
         """Whether this node runs commands on a key at a level now."""
-        return self._frontend.executes(key, level)
+        return self._frontend.cluster.executes(key, level)
 
     def has_leader(self, key: bytes) -> bool:
         """Whether this node is the leader of a key, or can reach it."""
@@ -350,9 +354,9 @@ class Coordination:
         alive = self.mask_of(
             name for name, living in zip(self.region.members, self.region.alive, strict=True) if living
         )
-        self._frontend.set_members(alive, self.members.acked, recovering=self.recovering)
+        self._frontend.cluster.set_members(alive, self.members.acked, recovering=self.recovering)
         caches = sum(1 << self.members.names.index(name) for name in self._caches if name in self.members.names)
-        self._frontend.set_reachable((alive | caches) & ~1)
+        self._frontend.cluster.set_reachable((alive | caches) & ~1)
 
     @property
     def recovering(self) -> bool:

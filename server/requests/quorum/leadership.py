@@ -38,7 +38,7 @@ class ReactorLeaders:
             self._changed.set()
             self._changed = trio.Event()
         # Last, so that no reply is released under the old roles and the new lease.
-        self._frontend.renew_lease(until_ns, shown.ceiling)
+        self._frontend.cluster.renew_lease(until_ns, shown.ceiling)
 
     def place(self, members: Sequence[str]) -> None:
         """Tell the frontend the roles and routes. `members`: the nodes by their numbers there."""
@@ -47,11 +47,11 @@ class ReactorLeaders:
             {members.index(node): partitions for node, partitions in routes if node in members[1:]}
             for routes in (shown.leaders, shown.relays)
         )
-        self._frontend.set_tenures(
+        self._frontend.cluster.set_tenures(
             {members.index(node): (origin, start) for node, origin, start in shown.tenures if node in members}
         )
         masks = shown.tenure, shown.valid, shown.leading, shown.catching_up
-        self._frontend.set_leaders(shown.leased, masks, leaders, relays)
+        self._frontend.cluster.set_leaders(shown.leased, masks, leaders, relays)
 
     def leader_of(self, partition: int) -> str | None:
         """The node that leads a partition, if this node knows and can reach one."""

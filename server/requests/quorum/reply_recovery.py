@@ -79,7 +79,7 @@ class ReplyRecovery:
         found: dict[tuple[str, int], list[Doubt]] = {}
         ledger, earliest_ms = self._tenures.ledger, self._earliest_ms()
         waiting, electing = False, any(not tenure.chosen for tenure in ledger.tenures)
-        for number, origin, tenure, age, orphaned, commands in self._frontend.unanswered():
+        for number, origin, tenure, age, orphaned, commands in self._frontend.batches.unanswered():
             node = self._leaders[origin]
             since = (earliest_ms - int(age * 1000) - 1) << 16
             doubt = Doubt(self._remote.request_base + number, origin, tenure, since, commands)
@@ -101,7 +101,7 @@ class ReplyRecovery:
         return found.get(doubt.request)
 
     def _end_batch(self, request: int, verdict: Verdict) -> None:
-        self._frontend.resolve(request - self._remote.request_base, verdict.replies, complete=verdict.complete)
+        self._frontend.batches.resolve(request - self._remote.request_base, verdict.replies, complete=verdict.complete)
 
     async def _recover(self, leader: str, origin: int, doubts: list[Doubt], end: _End) -> None:
         requests = [doubt.request for doubt in doubts]

@@ -58,7 +58,7 @@ cdef class Admission:
     cdef Shedding shedding
     cdef Cursors cursors                # of this store's scans
     cdef KeyGate gate                   # None: there are no residency rules
-    cdef bint loading, loading_holds    # see `Frontend.set_loading`
+    cdef bint loading, loading_holds    # see `ClientControl.set_loading`
     cdef const char* error
     cdef uint64_t overdue               # commands that were refused because their clients no longer wait for them
 

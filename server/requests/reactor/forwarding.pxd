@@ -58,7 +58,7 @@ cdef class Forwarder:
     cdef Slice following                # the input behind a connection's `request`, while that is dispatched
     cdef size_t ahead                   # bytes behind its first command that the last `gather` has taken
 
-    # A virtual connection for a batch; see `Frontend.serve_forward`. NULL: nothing can be taken on now.
+    # A virtual connection for a batch; see `ForwardedBatches.serve_forward`. NULL: nothing can be taken on now.
     cdef Connection* serve(self, const ServedBatch* batch, int level, int protocol, int bypass, Slice text) noexcept
     # What is to become of the command that the connection's parser holds, which begins at `data`.
     cdef int detour(self, Connection* c, const Command* command, const uint8_t* data, size_t size) noexcept nogil

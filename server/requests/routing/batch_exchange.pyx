@@ -297,7 +297,7 @@ cdef class BatchExchange:
         return {i for i in range(batch.count) if batch.slots[i] == NULL or self.queue.is_abandoned(batch.slots[i])}
 
     def answered(self, uint64_t number, bytes replies not None, bint more, str refused):
-        """Take replies to a batch; see `Frontend.forwarded`."""
+        """Take replies to a batch; see `ForwardedBatches.forwarded`."""
         cdef Batch* batch = batch_find(self.queue.batches, number)
         cdef Slice received = bytes_slice(replies)
         cdef int status
@@ -342,7 +342,7 @@ cdef class BatchExchange:
             self.queue.requeue(batch, sent, True)
 
     def unanswered(self):
-        """The recorded batches that are under way; see `Frontend.unanswered`."""
+        """The recorded batches that are under way; see `ForwardedBatches.unanswered`."""
         cdef Batch* batch = self.queue.batches
         cdef size_t i
         found = []
@@ -358,7 +358,7 @@ cdef class BatchExchange:
         return found
 
     def resolve(self, uint64_t number, dict replies not None, bint complete):
-        """End a batch without its target; see `Frontend.resolve`."""
+        """End a batch without its target; see `ForwardedBatches.resolve`."""
         cdef Batch* batch = batch_find(self.queue.batches, number)
         cdef ReplyScan scan
         cdef Slice reply

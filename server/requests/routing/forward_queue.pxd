@@ -57,7 +57,7 @@ cdef class ForwardQueue:
     cdef bint gathered_writes           # since the last `send`
     cdef int64_t retry_ns               # when what is parked is tried again
     cdef ForwardCounters counters
-    cdef object home_obstacle           # see `Frontend.set_home_routes`
+    cdef object home_obstacle           # see `ClusterView.set_home_routes`
 
     cdef bint enter(self, Slot* slot, const uint8_t* text, size_t size, int member) noexcept nogil
     cdef void account(self, Batch* batch) noexcept nogil

@@ -77,7 +77,7 @@ cdef class BatchSender:
         self.carrier, self._name_of, self._send_away = carrier, name_of, send_away
 
     cpdef uint64_t next_token(self) noexcept:
-        """A token for `Frontend.serve_forward`."""
+        """A token for `ForwardedBatches.serve_forward`."""
         self._tokens += 1
         return self._tokens
 
@@ -127,11 +127,12 @@ cdef class CommandLinks:
     """
 
     cdef BatchSender _sender
-    cdef object _frontend, _carrier, _other
+    cdef object _frontend, _batches, _carrier, _other
 
     def __init__(self, frontend, BatchSender sender not None, other, bytes place=b""):
         self._frontend, self._sender, self._carrier, self._other = frontend, sender, sender.carrier, other
-        if hasattr(frontend, "command_stats"):
+        if frontend is not None:
+            self._batches = frontend.batches
             sender._callers, sender._place = frontend.command_stats.callers, place
 
     def handle(self, effect):
@@ -143,7 +144,7 @@ cdef class CommandLinks:
                 return
         elif type(effect) is ForwardAnswered and (answer := effect.answer).number < FIRST_CALL:
             try:
-                self._frontend.forwarded(answer.number, answer.replies, more=answer.more, refused=answer.refused)
+                self._batches.forwarded(answer.number, answer.replies, more=answer.more, refused=answer.refused)
             except ProtocolError as error:
                 self._carrier.refuse(effect.connection, str(error))
             return
@@ -152,7 +153,7 @@ cdef class CommandLinks:
     cpdef serve(self, token, forward, target, dict options=_NO_OPTIONS):
         """Run the commands of a `Forward`; their replies go to `target`, as in `BatchSender.serving`.
 
-        `options`: further ones of `Frontend.serve_forward`.
+        `options`: further ones of `ForwardedBatches.serve_forward`.
         """
         cdef int flags = <int>forward.flags & ~CONGESTED
         if flags & (BOUNDED | PACED) == BOUNDED and type(target) is tuple:
@@ -160,7 +161,7 @@ cdef class CommandLinks:
         self._sender.serving[token] = target
         if forward.callers:
             self._sender._callers.served[token] = forward.callers
-        if not self._frontend.is_draining and self._frontend.serve_forward(
+        if not self._frontend.is_draining and self._batches.serve_forward(
             token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
             flags=flags, expires=True, request_id=forward.request_id, tenure=forward.tenure, clients=forward.clients,
             **options,
@@ -177,18 +178,18 @@ cdef class CommandLinks:
         `CALLER`.
         """
         token = self._sender.next_token()
-        taken = self._frontend.serve_forward(
+        taken = self._batches.serve_forward(
             token, 0 if cached else level, 3, _timeout_ns(seconds), text, roams=True, bypass=not cached
         )
         self._collect(token, taken, done, False, caller or CALLER.get())
 
     def run(self, text, level, protocol, double seconds, done, token=0, **options):
-        """Queue commands for the next tick, with the `options` of `Frontend.serve_forward`.
+        """Queue commands for the next tick, with the `options` of `ForwardedBatches.serve_forward`.
 
         `done` gets their replies, whether those without one were refused, and the members that ran their writes.
         """
         token = token or self._sender.next_token()
-        taken = self._frontend.serve_forward(token, level, protocol, _timeout_ns(seconds), text, **options)
+        taken = self._batches.serve_forward(token, level, protocol, _timeout_ns(seconds), text, **options)
         self._collect(token, taken, done, True, CALLER.get())
 
     cdef int _collect(self, token, bint taken, done, bint detailed, bytes caller) except -1:

@@ -39,7 +39,7 @@ cdef class Members:
         if node in self._held:
             self._held[node] = ack.timestamp
             if (number := self._numbers.get(node)) is not None:
-                frontend.set_acked(number, ack.timestamp)
+                frontend.cluster.set_acked(number, ack.timestamp)
 
     def name_of(self, Py_ssize_t member):
         """The name of a member; empty when there is none with this number."""

@@ -200,9 +200,9 @@ class Remote:
         def ended(batch: int, outcome: Outcome) -> None:
             outcomes.append(outcome)
             if outcome.data is not None or (outcome.sent and (writes or trio.current_time() >= deadline)):
-                self._frontend.forwarded(batch, _ENDED)
+                self._frontend.batches.forwarded(batch, _ENDED)
             else:
-                self._frontend.forward_lost(batch, sent=False)
+                self._frontend.batches.forward_lost(batch, sent=False)
 
         def send(batch: int, node: str) -> None:
             self.call(node, kind, payload, seconds_until(deadline), partial(ended, batch))
@@ -253,7 +253,7 @@ class Remote:
     async def run_pipeline(
         self, text: bytes, level: int, protocol: int, seconds: float, *, roams: bool = False, **options: Any
     ) -> tuple[bytes, bool]:
-        """Run commands as a client of this node does, by default only here. `options`: see `Frontend.serve_forward`.
+        """Run commands as a client of this node does, by default only here. `options`: see `serve_forward`.
 
         Returns the replies, and whether the commands without one were refused.
         """
@@ -280,7 +280,7 @@ class Remote:
             case ForwardLost(number, sent) if number >= FIRST_CALL:
                 self._pending.end(number, Outcome(None, sent=sent))
             case ForwardLost(number, sent):
-                self._frontend.forward_lost(number, sent=sent)
+                self._frontend.batches.forward_lost(number, sent=sent)
             case ForwardAnswered(_, answer):
                 self._pending.answered(answer.number, answer.replies, answer.more, answer.refused)
 
@@ -319,7 +319,7 @@ class Remote:
             self._blocked[at] = token = self._batches.next_token()
             self._serve_commands(token, forward, answer)
         elif at in self._blocked:
-            self._frontend.cancel(self._blocked[at])
+            self._frontend.batches.cancel(self._blocked[at])
 
     def _serve_commands(self, token: int, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         self._commands.serve(token, forward, lambda replies, more, refused, _wrote_at: answer(replies, more, refused))

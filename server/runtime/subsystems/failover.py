@@ -88,7 +88,7 @@ class Failover:
         self.loading.update(trio.current_time(), closed=not sync.done)
         self.locator = Locator(
             config, membership, coordination, health, addresses, regions.homes.drained, redis.access.later,
-            redis.frontend.level_of_client,
+            redis.frontend.client_control.level_of_client,
         )  # fmt: skip
         self.full_disks = disks = FullDisks(store, membership, transport.local_write, transport.review_leases)
 

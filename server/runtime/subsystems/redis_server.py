@@ -69,7 +69,7 @@ class RedisServer:
             clients_max=budget.redis_clients,
             buffer_bytes_max=memory_shares(memory_capacity()).redis_buffers,
         )
-        close_handshakes = partial(self.frontend.close_anonymous, in_handshake=True)
+        close_handshakes = partial(self.frontend.client_control.close_anonymous, in_handshake=True)
         self.tls = ClientTls(config.tls, close_handshakes) if config.tls is not None else None
         self.frontend.scripts.time_limit_ms = config.script_time_limit_ms
         self.frontend.scripts.busy_threshold_ms = config.busy_reply_threshold_ms

@@ -111,7 +111,7 @@ class Regions:
         )
         self.first_settings = FirstSettings(
             store, configuration, replicator.peers, remote.ask,
-            lambda on: redis.frontend.pause_clients(on, on, "settings"),
+            lambda on: redis.frontend.client_control.pause_clients(on, on, "settings"),
             region=config.region, joins=config.join_cluster,
         )  # fmt: skip
         replicator.hello_checks.extend([self.first_settings.peer_greeted, self.homes.peer_greeted])

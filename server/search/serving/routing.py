@@ -61,7 +61,7 @@ class Router:
             if client.across:
                 raise CommandError(f"ERR a query reads one region, so it cannot run at {Level(client.across).name}")
         context = Context(client.user, client.protocol, seconds, b"", client.positions)
-        at_leaders = host.frontend.level_of_client(client) > Level.ONE
+        at_leaders = host.frontend.client_control.level_of_client(client) > Level.ONE
         is_here = host.coordination.holds_all_keys and (not at_leaders or host.listings.leads_all)
         gather = partial(self.gather, client, client.database, command, context, at_leaders=at_leaders)
         if options is not None and options.cursor_count:

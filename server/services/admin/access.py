@@ -83,7 +83,7 @@ class Access:
                     self._signature = ()  # the file may be good: read it again
         self.directory.refresh()
         if self.policy.requires_login:
-            self._frontend.close_anonymous(LOGIN_SECONDS)
+            self._frontend.client_control.close_anonymous(LOGIN_SECONDS)
 
     def put_user(self, name: bytes, expected: bytes, record: bytes, *rules: bytes) -> bytes | None:
         """`Directory.put` at the leader, whose policy checks scripts and transactions and so must not lag."""

@@ -146,7 +146,7 @@ class ClientCommands:
         reason = word(args[3]) if len(args) == 4 else "timeout"
         if reason not in ("timeout", "error"):
             return Error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-        return int(self._host.frontend.unblock(max(integer(args[2]), 0), error=reason == "error"))
+        return int(self._host.frontend.client_control.unblock(max(integer(args[2]), 0), error=reason == "error"))
 
 
 def _set_name(client: Client, args: list[bytes]) -> object:

@@ -49,7 +49,7 @@ class ClientPause:
         self._timer.deadline = max(self._timer.deadline, end)
         self._reads |= mode == "all"
         self.paused_by = client.address or "another node"
-        self._host.frontend.pause_clients(True, self._reads)
+        self._host.frontend.client_control.pause_clients(True, self._reads)
         return OK
 
     def _unpause(self, client: Client, args: list[bytes]) -> object:
@@ -60,7 +60,7 @@ class ClientPause:
         if self._timer is not None:
             self._timer.cancel()
             self._timer, self._reads, self.paused_by = None, False, ""
-            self._host.frontend.pause_clients(False, False)
+            self._host.frontend.client_control.pause_clients(False, False)
 
     async def _wait(self, timer: trio.CancelScope) -> None:
         with timer:

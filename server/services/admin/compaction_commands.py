@@ -63,7 +63,7 @@ class CompactionCommands:
         trio.lowlevel.spawn_system_task(self._run, waiting_client, truncate_log)
 
     async def _run(self, waiting_client: int | None, truncate_log: bool) -> None:
-        reclaim = partial(self._host.store.reclaim_space, truncate_log=truncate_log)
+        reclaim = partial(self._host.store.maintenance.reclaim_space, truncate_log=truncate_log)
         try:
             failure = None if await trio.to_thread.run_sync(reclaim) else _UNCOMMITTED
         except (EverwriteError, MemoryError) as error:

@@ -36,6 +36,6 @@ class IdleClients:
         if not self.seconds or now < self._swept_at + SWEEP_SECONDS:
             return
         gap, self._swept_at = now - self._swept_at, now
-        for client in self._host.frontend.idle_clients(self.seconds) if gap < STALL_SECONDS else ():
+        for client in self._host.frontend.client_control.idle_clients(self.seconds) if gap < STALL_SECONDS else ():
             if not self._spared(client):
                 self._host.frontend.close_client(client.id)

@@ -137,7 +137,7 @@ class Journal:
                 with suppress(OSError, StorageError):
                     folder.rename(aside)
                     self._entries = self._open(folder)
-            store.before_flush = self.take
+            store.maintenance.before_flush = self.take
 
     @property
     def database(self) -> Database | None:
@@ -418,7 +418,7 @@ class Journal:
         with self._lock:
             entries, self._entries = self._entries, None
             if entries is not None:
-                self._store.before_flush = None
+                self._store.maintenance.before_flush = None
                 entries.close()
 
 

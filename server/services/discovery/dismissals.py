@@ -44,14 +44,14 @@ class Dismissals:
         self._has_served |= serving == self._region and serving in locator.leaders
         # Lettuce asks the next sentinel only if it cannot connect.
         blind = locator.is_blind(serving)
-        self._frontend.refuse_sentinel_clients(blind)
+        self._frontend.client_control.refuse_sentinel_clients(blind)
 
         diverted = self._diversion.observe(serving != self._region and serving in locator.leaders, now)
         if diverted and not self._diverted and self._has_served:
             logger.info("sending Sentinel clients to %s [event=clients_diverted]", serving)
             for client in self._movable_clients():
                 if locator.needs_quorum(client) and not (client.sentinel or client.clustered):
-                    self._frontend.dismiss(client)
+                    self._frontend.client_control.dismiss(client)
         if locator.cut_off and not self._cut_off:
             for client in self._movable_clients():
                 client.unserved = False  # those errors had other causes
@@ -64,7 +64,7 @@ class Dismissals:
             self._sweep_at = now + SWEEP_SECONDS
             for client in self._movable_clients():
                 if blind if client.sentinel else self._is_stuck(client):
-                    self._frontend.dismiss(client)
+                    self._frontend.client_control.dismiss(client)
 
     def _is_stuck(self, client: Client) -> bool:
         # Without a failure, a connection may be using only buckets at ONE, or only INFO.

@@ -103,7 +103,7 @@ class Backlogs:
         position = self._position(to, now - seconds)
         if status["lag_changes"] is None:
             # It has been away since before this node's start.
-            position = min(position, self._store.stable_log_position() or 0)
+            position = min(position, self._store.maintenance.stable_position() or 0)
         lacked, keep_bytes = self._store.statistics()["log_end"] - position, config.log_keep_bytes or _NO_LIMIT
         used = {
             "log_keep_bytes": lacked / keep_bytes,

@@ -106,7 +106,7 @@ class Monitor:
         self._sample_counts()
 
     def _sample_counts(self) -> None:
-        for client in self._frontend.take_evicted():
+        for client in self._frontend.client_control.take_evicted():
             holder = f"{host_of(client.address)} {client.name}".rstrip()
             self._overuse.note("Redis clients were closed for holding the most buffer memory", holder)
         accesses, keys = self._frontend.key_samples.take()

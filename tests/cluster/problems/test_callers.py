@@ -41,7 +41,7 @@ def runner_of(site, region, key):
     return next(
         name
         for name, server in site.running.items()
-        if name.startswith(region) and server.call(server.node.redis.frontend.executes, key.encode(), 2)
+        if name.startswith(region) and server.call(server.node.redis.frontend.cluster.executes, key.encode(), 2)
     )
 
 

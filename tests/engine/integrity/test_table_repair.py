@@ -187,7 +187,7 @@ def test_random_damage_heals(files, peer, state, fault, seed, table_bytes):
                 db._checkpoint()
         follow(twin, db)
         peer[b"3 plain"] = b"ahead of the log"
-        compactor = db._maintenance.compactor
+        compactor = db.maintenance.compactor
         for _ in range(random.randrange(20) if table_bytes else 0):  # stop amid a merge
             if merge := full_merge_step(compactor.tables(), table_bytes, 1 << 60):
                 compactor._run(merge)
@@ -452,7 +452,7 @@ def test_a_damaged_log_is_flushed_once_its_writes_are_committed(files, peer, rol
         assert writes.flush_waits
         assert not table_paths(files)
         writes.set_uncommitted([(leader.origin, committed, 2**64 - 1, b"\xff")], 3)
-        assert db.reclaim_space(truncate_log=True)
+        assert db.maintenance.reclaim_space(truncate_log=True)
         assert findings(db) == []
         assert db[b"key"] == b"ordered value"
 

@@ -148,7 +148,7 @@ def test_the_tables_of_a_snapshot_are_not_rewritten_in_vain(root):
 
         def settle():
             for check in range(3):
-                while db._maintenance.reclaim(1e6 * next(checks) + check):
+                while db.maintenance.reclaim(1e6 * next(checks) + check):
                     pass
 
         checks, before = count(1), db.stats()["bytes_compacted"]

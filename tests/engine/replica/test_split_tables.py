@@ -25,7 +25,7 @@ def stored_manifest(path):
 def fill(db, numbers=range(1000)):
     random = Random(db.stats()["flushes"])
     db.put_many({b"%04d" % number: random.randbytes(1000) for number in numbers})
-    db._maintenance.flush_now()
+    db.maintenance.flush_now()
 
 
 @pytest.mark.slow
@@ -37,7 +37,7 @@ def test_erasing_a_key_rewrites_only_the_tables_that_have_it(tmp_path, steps):
             db.put(SECRET + b"ttl", SECRET, ttl=1000 + first)
             fill(db, range(first, 1000, 3))
         for _ in range(steps):
-            assert db._maintenance.compactor.step()
+            assert db.maintenance.compactor.step()
         drop_keys(db, [SECRET, SECRET + b"ttl"])
         before, shredder = db.stats()["bytes_compacted"], Shredder(db)
         assert shredder.flush()
@@ -57,8 +57,8 @@ def test_a_head_outlives_its_elements_in_any_order_of_steps(tmp_path):
             db.map(b"totals").increment(b"%d" % number * 1000, 5)
         del db[b"totals"]
         db.collect()
-        db._maintenance.flush_now()
-        compactor, random = db._maintenance.compactor, Random(1)
+        db.maintenance.flush_now()
+        compactor, random = db.maintenance.compactor, Random(1)
         for _ in range(500):
             spaces = {table.smallest[0] for table in compactor.tables()}
             if 2 not in spaces:
@@ -98,7 +98,7 @@ def test_a_copy_amid_a_merge_has_no_deleted_key(tmp_path, copy):
         fill(db, [number for number in range(2000) if number % 3])
     with opened(tmp_path / "db") as db:
         for _ in range(20):
-            assert db._maintenance.compactor.step()
+            assert db.maintenance.compactor.step()
         assert stored_manifest(tmp_path / "db").tables[-1].start
         content = dict(db)
         if copy == "backup":
@@ -127,6 +127,6 @@ def test_a_mostly_deleted_oversized_table_is_compacted_in_little_space(tmp_path)
         fill(db)
         drop_keys(db, [b"%04d" % number for number in range(1000) if number % 50])
     with opened(tmp_path) as db:
-        db._maintenance.compactor._reserve = lambda size, *_: nullcontext(size < 300_000)
+        db.maintenance.compactor._reserve = lambda size, *_: nullcontext(size < 300_000)
         db.compact()
         assert db.stats()["table_entries"] == 20

@@ -124,7 +124,7 @@ async def _run(directory, data):
             await stream.send_all(b"".join(_requests(DATA + data)))
             nursery.start_soon(_read, stream)
             await trio.testing.wait_all_tasks_blocked(0.001)
-            while any(host.frontend.unblock(client.id) for client in host.frontend.clients()):
+            while any(host.frontend.client_control.unblock(client.id) for client in host.frontend.clients()):
                 await trio.testing.wait_all_tasks_blocked(0.001)
             nursery.cancel_scope.cancel()
         report = host.store.verify()

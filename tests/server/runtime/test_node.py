@@ -405,7 +405,7 @@ def test_a_node_keeps_its_clients_while_its_whole_table_is_unreadable(tmp_path, 
                 number = await trio.to_thread.run_sync(connection.client_id)
                 # In one step of the loop, so that no task caches a block.
                 node.store.system_set(b"flushed", b"")
-                assert node.store.reclaim_space()
+                assert node.store.maintenance.reclaim_space()
                 for table in (node.config.data / "tables").glob("*.table"):
                     table.write_bytes(bytes(table.stat().st_size))
                 healer.suspect()

@@ -279,7 +279,7 @@ class RequestPath:
                 seconds = self._loop.step()
                 if not self._poller.poll(0):
                     break
-        if (alarm_ns := frontend.alarm_ns - self._now_ns()) > 0:
+        if (alarm_ns := frontend.schedule.alarm_ns - self._now_ns()) > 0:
             seconds = min(seconds, alarm_ns / 1e9)
         # Rounding must not make a timer fire early.
         delay = seconds / node.rate + 1e-6

@@ -59,7 +59,7 @@ def run_pipeline(node: Node, pipeline: Sequence[Sequence[object]]) -> list[Any]:
     peers = SimpleNamespace(on_served=served)
     frontend = Frontend(node.store.database, lambda *_: b"-ERR not a data command\r\n", peers=peers)
     try:
-        frontend.serve_forward(1, 0, 2, 0, text)
+        frontend.batches.serve_forward(1, 0, 2, 0, text)
         # A thread syncs the log. Waiting for it keeps the run deterministic.
         while frontend.tick() or (pending and not frontend.failed):
             select.select([frontend], [], [], 0.001 if pending else 0)

@@ -36,11 +36,11 @@ class Wired:
     def kill(self, member: int) -> None:
         """The follower loses its link to a node, and has no leader."""
         self._dead.add(member)
-        self.follower.frontend.set_reachable(0b110 & ~(1 << member))
+        self.follower.frontend.cluster.set_reachable(0b110 & ~(1 << member))
         self.follower.follow(None)
         for number in [number for number, at in self._under_way.items() if at == member]:
             del self._under_way[number]
-            self.follower.frontend.forward_lost(number, sent=True)
+            self.follower.frontend.batches.forward_lost(number, sent=True)
 
     def replicate(self, source: int, target: int) -> None:
         store, stream = self.nodes[target].host.store, self.nodes[source].host.store.open_stream({})
@@ -64,7 +64,7 @@ class Wired:
             while member and node.served and member not in self._dead:
                 number, replies, more, refused, _ = node.served.pop(0)
                 self._under_way.pop(number, None)
-                self.follower.frontend.forwarded(number, replies, more=more, refused=refused)
+                self.follower.frontend.batches.forwarded(number, replies, more=more, refused=refused)
                 moved = True
         while self.follower.sent:
             batch = self.follower.sent.pop(0)
@@ -72,11 +72,11 @@ class Wired:
             frontend, moved = self.nodes[batch.member].frontend, True
             if batch.count:
                 self._under_way[batch.number] = batch.member
-                frontend.serve_forward(
+                frontend.batches.serve_forward(
                     batch.number, batch.level, batch.protocol, batch.timeout_ns, batch.text, flags=batch.flags
                 )
             else:
-                frontend.cancel(batch.number)
+                frontend.batches.cancel(batch.number)
         return moved
 
     def settle(self, until: Callable[[], object] = lambda: True) -> None:

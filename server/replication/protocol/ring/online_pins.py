@@ -23,6 +23,7 @@ from everwrite.api.database import Database
 from everwrite.bindings import access
 from everwrite.crdt.database_keys import SCOPE_PINS
 from everwrite.crdt.placement import PlacementRule
+from everwrite.replica.sharding.placement_switch import switch_placement
 from everwrite.server.common.placement.barrier import awaited_nodes, participants
 from everwrite.server.common.placement.plan import is_uniform, moves_in_lockstep, surplus_nodes
 from everwrite.server.common.placement.ring import Ring
@@ -193,7 +194,7 @@ class OnlinePins:
         if not (self._can_switch() or set(pins) <= {*before.pins, *self.idle_scope_pins()}):
             return self._refuse("it stores only some partitions")
         self._superseded.append(before)
-        if not self._store.switch_placement(rule):
+        if not switch_placement(self._store, rule):
             self._superseded.pop()
             return False
         self._held_until, self._problem = -math.inf, ""

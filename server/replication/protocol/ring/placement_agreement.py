@@ -18,6 +18,7 @@ from everwrite.crdt.database_keys import SCOPE_PINS, database_pin
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import ConfigError, FormatError, PeerError
 from everwrite.replica.identity import PlacementState
+from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.replication.protocol.effects import Effect, Log
 from everwrite.server.replication.protocol.reports import origin_names
@@ -48,7 +49,7 @@ def choose_placement(config: NodeConfig, store: Database) -> None:
         raise ConfigError(f"{'pinned_buckets' if config.pinned_buckets else 'pinned_databases'}: {error}") from None
     unbound = store.placement == WHOLE_KEY or state is PlacementState.PROVISIONAL
     if unbound and not origin_names(store):
-        store.set_placement(wanted, PlacementState.PROVISIONAL if automatic else PlacementState.FINAL)
+        set_placement(store, wanted, PlacementState.PROVISIONAL if automatic else PlacementState.FINAL)
     elif pins or not automatic:
         differing = (set(wanted.pins) ^ set(store.placement.pins)) - {*ordered_pins(store), *SCOPE_PINS}
         if differing or config.placement not in ("auto", store.placement.name):
@@ -58,7 +59,7 @@ def choose_placement(config: NodeConfig, store: Database) -> None:
                 "`everwrite ring migrate`"
             )
         if state is PlacementState.PROVISIONAL and not automatic:
-            store.set_placement(store.placement)
+            set_placement(store, store.placement)
 
 
 def _gives_way(rule: PlacementRule, other: PlacementRule) -> bool:
@@ -82,7 +83,7 @@ class PlacementAgreement:
         store, ring, rule = self._store, membership.ring, membership.placement
         if store is not None and ring is not None and not ring.sharded and rule.bits not in (0, ring.bits):
             # The store has every key, so it can follow a change of the number of partitions by itself.
-            store.set_placement(PlacementRule(ring.bits, rule.pins, rule.slots), store.identity.placement_state)
+            set_placement(store, PlacementRule(ring.bits, rule.pins, rule.slots), store.identity.placement_state)
 
     @property
     def provisional(self) -> bool:
@@ -101,7 +102,7 @@ class PlacementAgreement:
         """Compare rules, and adopt the peer's if this node should. `dialled`: this node has opened the connection.
 
         Returns whether the rule has changed; all other connections must then be closed. Raises `PeerError` if the rules
-        stay different, and what `Store.set_placement` raises.
+        stay different, and what `set_placement` raises.
         """
         who, own = f"peer {hello.region}/{hello.node}", self._membership.placement
         try:
@@ -127,7 +128,9 @@ class PlacementAgreement:
             return False
         prevails = _gives_way(own, theirs) if hello.provisional else _keeps_pins(own, theirs, hello.ordered_pins)
         if self._store is not None and self.provisional and prevails and self._can_adopt(theirs):
-            self._store.set_placement(theirs, PlacementState.PROVISIONAL if hello.provisional else PlacementState.FINAL)
+            set_placement(
+                self._store, theirs, PlacementState.PROVISIONAL if hello.provisional else PlacementState.FINAL
+            )
             self._agreeing.clear()
             self._note_agreement(hello)
             self._emit(Log(logging.INFO, "placement", f"adopted the placement rule {theirs} from {who}"))
@@ -156,4 +159,4 @@ class PlacementAgreement:
             (peer.region, peer.node) in self._agreeing if peer.region == own else peer.region in regions
             for peer in self._membership.peers
         ):
-            self._store.set_placement(self._store.placement)
+            set_placement(self._store, self._store.placement)

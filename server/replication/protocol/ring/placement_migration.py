@@ -29,6 +29,7 @@ from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair import exchange
 from everwrite.replica.repair.state_parts import StateParts, parts_of
+from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.exchange_file import ExchangeFile, Header
 from everwrite.server.common.placement.file import RingFile, decode_rings
 from everwrite.server.common.placement.ring import PARTITIONS, bitmap_of, partitions_in
@@ -205,7 +206,7 @@ class Migration:
         repair_all(store)
         store.system_set(_MIGRATING, b"%012x" % store.store_id)
         store.durable_vector_now()
-        store.set_placement(store.placement, PlacementState.EXPORTED)
+        set_placement(store, store.placement, PlacementState.EXPORTED)
 
     def _header(self, target: PlacementRule) -> Header:
         store = self._store
@@ -227,7 +228,7 @@ class Migration:
             self.withdraw()
             return self.finish_withdrawal()
         else:
-            store.set_placement(rule)
+            set_placement(store, rule)
         return Migrated(str(store.path), self.node, str(store.placement), tuple(missing))
 
     def withdraw(self) -> None:
@@ -266,7 +267,7 @@ class Migration:
         # Peers that receive this update can tell that leftover copies of the export are out of date.
         store.system_set(b"placement/%012x" % store.store_id, store.placement.encode())
         store.durable_vector_now()
-        store.set_placement(store.placement)
+        set_placement(store, store.placement)
 
     def _moving_states(self, rule: PlacementRule) -> Iterator[bytes]:
         """Batches of states. Those of one batch belong to one partition, so that importers can filter by batch."""
@@ -336,7 +337,7 @@ class Migration:
         others = set(range(self._partitions)) - self._held
         held = bitmap_of(self._held, self._partitions)
         self._file(self.node).mark_imported(rule.encode())
-        store.set_placement(rule, PlacementState.IMPORTING)
+        set_placement(store, rule, PlacementState.IMPORTING)
         if others:
             # Otherwise the horizon would say that the keys that arrive were deleted here.
             store.mark_unfilled(b"\xff" * len(held), bits)

@@ -344,7 +344,7 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     a key, also for a node of another one; 5: a state to hold; and so on, see request_kinds.py. Each may wait
     `timeout_ms`. `number` is the asking node's name for them. `flags`: see request_flags.py. `sent_us`: when
     the timeout began, as the connection's age at the target (link_clock.pyx); 0: on arrival. `request_id` and `tenure`:
-    see `Frontend.serve_forward`. `callers`: the clients behind the requests (reactor/callers.pxd). `clients`: where
+    see `serve_forward`. `callers`: the clients behind the requests (reactor/callers.pxd). `clients`: where
     each one's commands end (routing/shared_batches.pxd)."""
 
     number: Unsigned

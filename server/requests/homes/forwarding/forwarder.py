@@ -163,7 +163,7 @@ class HomeForwarder:
                 spawn(self._nursery, self._search, name)
         if (routes := (tables, self._table.routes(), self._table.orders)) != self._routes:
             self._routes = routes
-            self._frontend.set_home_routes(tables, self._obstacle)
+            self._frontend.cluster.set_home_routes(tables, self._obstacle)
 
     async def _search(self, home: str) -> None:
         while home in self._table.names and (self.is_paused(home) or not self.leaders.table(home)):
@@ -294,12 +294,12 @@ class HomeForwarder:
             await trio.sleep(RETRY_SECONDS)  # the home may refuse them for a while
         if result is not None and result.status is Status.RAN:
             with suppress(ProtocolError):  # the reactor has answered them as lost
-                frontend.forwarded(number, result.replies, refused=result.refused)
+                frontend.batches.forwarded(number, result.replies, refused=result.refused)
         elif result is not None and result.status is Status.UNKNOWN:
             unknown = {index: UNKNOWN_OUTCOME for index, _, writes in commands() if writes}
-            frontend.resolve(number, unknown | result.by_index, complete=True)
+            frontend.batches.resolve(number, unknown | result.by_index, complete=True)
         else:
-            frontend.resolve(number, {} if result is None else result.by_index, complete=True)
+            frontend.batches.resolve(number, {} if result is None else result.by_index, complete=True)
 
     def _check_claims(self, shipment: _Shipment, batch: Forward, result: Result) -> None:
         """Have the pops undone whose clients have left, or will not learn their outcome."""
@@ -357,7 +357,7 @@ class HomeForwarder:
             request = Wait(leader.node, self._remote.request_base, self._table.region, wait)
             result = await self._ask(home, request, WAIT_SECONDS)
         if wait.count:
-            self._frontend.forwarded(wait.number, b"" if result is None else result.replies)
+            self._frontend.batches.forwarded(wait.number, b"" if result is None else result.replies)
 
     def count_acks(self, wrote_away: int, regions: int, seconds: float, done: Callable[[int], object]) -> None:
         """For WAIT: tell `done` how many other regions hold what some homes have written, once `regions` do."""

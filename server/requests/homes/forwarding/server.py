@@ -247,7 +247,7 @@ class HomeServer:
             with trio.move_on_at(deadline):
                 await over.wait()
         if (token := self._waits.pop(name, None)) is not None:
-            self._frontend.cancel(token)
+            self._frontend.batches.cancel(token)
         return Result(Status.RAN, found[0]) if any(found) else self._not_run()
 
     def regions(self) -> dict[int, str]:

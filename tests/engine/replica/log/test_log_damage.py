@@ -11,7 +11,7 @@ def test_truncating_the_segment_of_an_idle_stream_is_not_damage(caplog):
         db[b"first"] = b"value"
         db._checkpoint()
         stream = db.open_stream(db.applied_dict(), {db.store_id})
-        assert db.reclaim_space(truncate_log=True)
+        assert db.maintenance.reclaim_space(truncate_log=True)
         db[b"second"] = b"value"
         db.commit()
         with pytest.raises(LogCutError, match="was cut"):

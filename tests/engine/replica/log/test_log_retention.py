@@ -30,7 +30,7 @@ def overwrite(db, count):
 def stabilize(db, peer):
     send_changes(db, peer)
     db.raise_horizon(peer.applied_dict())
-    db.trim_log(flush=False)
+    db.maintenance.trim_log(flush=False)
 
 
 def test_the_log_is_retained_until_every_member_has_it():
@@ -39,7 +39,7 @@ def test_the_log_is_retained_until_every_member_has_it():
     stabilize(db, peer)
     assert KEPT_ANYWAY <= db.stats()["log_bytes"] < 2 * KEPT_ANYWAY
     overwrite(db, 300)
-    assert db.stats()["log_end"] - db.stable_log_position() > 300_000
+    assert db.stats()["log_end"] - db.maintenance.stable_position() > 300_000
     stabilize(db, peer)
     assert (peer.stats()["resyncs"], peer.stats()["applied_changes"]) == (0, 400)
     assert db.stats()["log_bytes"] < 2 * KEPT_ANYWAY
@@ -64,7 +64,7 @@ def test_an_explicit_limit_cuts_past_a_member(limit):
     db.set_time(1_800_000_060_000)
     overwrite(db, 40)
     assert 40_000 < db.stats()["log_bytes"] < 70_000
-    assert db.stable_log_position() is None
+    assert db.maintenance.stable_position() is None
     with pytest.raises(LogCutError):
         db.open_stream({})
 

@@ -243,7 +243,7 @@ def test_a_forced_compaction_waits_for_a_flush_that_waits_for_its_commit():
     assert db.stats()["frozen"] > 0
     commit = threading.Timer(0.05, writes.set_uncommitted, ([], BITS))
     commit.start()
-    assert db.reclaim_space()
+    assert db.maintenance.reclaim_space()
     commit.join()
     assert (db.stats()["frozen"], db.stats()["tables"]) == (0, 1)
 
@@ -258,10 +258,10 @@ def test_a_replay_limit_flushes_committed_writes_early():
 
     writes.set_uncommitted([], BITS)
     assert tables_after(20_000) == (0, False)
-    db.limit_replay(50_000)
+    db.maintenance.limit_replay(50_000)
     assert tables_after(20_000) == (0, False)
     assert tables_after(20_000) == (1, False)
-    db.limit_replay(0)
+    db.maintenance.limit_replay(0)
     assert tables_after(100_000) == (1, False)
 
 

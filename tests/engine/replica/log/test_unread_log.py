@@ -96,7 +96,7 @@ def test_a_reader_of_one_node_makes_all_keep_their_log():
     def retained(node):
         log_after_overwrites(node)
         node.raise_horizon(node.applied_dict())
-        node.trim_log(flush=False)
+        node.maintenance.trim_log(flush=False)
         return node.stats()["log_bytes"]
 
     assert retained(nodes[1]) < 5 * SHORT

@@ -17,6 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.leaf_scan import finished, scan_portions
+from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.tools.doctor import salvage
 from tests.support import native
@@ -30,7 +31,7 @@ HALF = bitmap_of(range(8), 16)
 
 def placed(number: int, rule: PlacementRule, **options: Any) -> Database:
     db = open_store(number, **options)
-    db.set_placement(rule)
+    set_placement(db, rule)
     return db
 
 
@@ -62,11 +63,11 @@ def test_a_switch_moves_leaves_and_keeps_the_digest() -> None:
     fill(db)
     digest, leaves = db.digest(), db.digest_leaves()
     for rule in (TAGS, PINNED):
-        db.set_placement(rule)
+        set_placement(db, rule)
         assert db.has_displaced_keys
         assert db.digest() == digest
         assert leaves != db.digest_leaves() == rebuild(db)
-    db.set_placement(WHOLE_KEY)
+    set_placement(db, WHOLE_KEY)
     assert (db.digest_leaves(), db.has_displaced_keys) == (leaves, False)
 
 
@@ -102,7 +103,7 @@ def test_a_switch_that_fails_at_any_point_leaves_one_whole_rule() -> None:
         db = open_store(1, files=files)
         files.fail("rename", skip=skip, times=-1)
         try:
-            db.set_placement(TAGS)
+            set_placement(db, TAGS)
             break
         except StorageError:
             assert db.digest_leaves() == rebuild(db)
@@ -119,7 +120,7 @@ def test_identity_has_version_2_only_when_the_first_release_must_refuse_it() -> 
     db = open_store(1)
     versions = []
     for rule, state in product((TAGS, WHOLE_KEY), (PlacementState.EXPORTED, PlacementState.FINAL)):
-        db.set_placement(rule, state)
+        set_placement(db, rule, state)
         versions.append(db.files.read_file("/data/IDENTITY")[8])
     assert versions == [2, 2, 2, 1]
 
@@ -127,7 +128,7 @@ def test_identity_has_version_2_only_when_the_first_release_must_refuse_it() -> 
 @pytest.mark.slow
 def test_backup_and_salvage_keep_the_rule(tmp_path: Path) -> None:
     with open_database(tmp_path / "store", "os") as db:
-        db.set_placement(PINNED)
+        set_placement(db, PINNED)
         fill(db)
         db.compact()
         db.backup(tmp_path / "backup")

@@ -31,7 +31,7 @@ def values(seed: int = 0, size: int = VALUE_BYTES) -> dict[bytes, bytes]:
 
 def settle(db: Database) -> None:
     for check in range(3):
-        while db._maintenance.reclaim(1e6 * check):
+        while db.maintenance.reclaim(1e6 * check):
             pass
 
 
@@ -54,7 +54,7 @@ def test_space_returns(db: Database, change: Callable[[Database], None], flushed
         # As after a restart: only the files tell of the garbage.
         db.put_many({b"filler": b""})
         flush(db)
-    assert db.estimate_garbage() > 0.9 * ALL_BYTES
+    assert db.maintenance.estimate_garbage() > 0.9 * ALL_BYTES
     settle(db)
     assert db.stats()["table_bytes"] < ALL_BYTES / 20
     assert db[b"kept"] == b"value"
@@ -74,7 +74,7 @@ def flush(db: Database) -> None:
 def test_overwrites_in_memory_and_few_deletes_start_no_compaction(db: Database) -> None:
     db.put_many(values())
     db.compact(keep_log=True)
-    assert db.estimate_garbage() == 0
+    assert db.maintenance.estimate_garbage() == 0
     db.put_many(values(seed=1))
     for key in KEYS[:30]:
         del db[key]
@@ -100,9 +100,9 @@ def test_tombstones_count_once_they_are_stable(db: Database) -> None:
     db.put_many(values(size=1))
     delete(db)
     db.compact(keep_log=True)
-    assert db.estimate_garbage() == 0
+    assert db.maintenance.estimate_garbage() == 0
     db.collect()
-    assert db.estimate_garbage() > 0.8 * db.stats()["table_bytes"] > 0
+    assert db.maintenance.estimate_garbage() > 0.8 * db.stats()["table_bytes"] > 0
 
 
 def test_a_quiet_store_flushes_to_cut_its_log(db: Database) -> None:

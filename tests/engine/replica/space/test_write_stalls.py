@@ -21,8 +21,8 @@ VALUE = b"x" * 1000
 def test_a_writer_that_looks_is_told_before_its_commits_wait(tmp_path: Path) -> None:
     flushed, done = threading.Event(), threading.Event()
     with open_database(tmp_path, "os", memtable_bytes=1 << 17) as store:
-        store.writers_look = True
-        store.before_flush = flushed.wait
+        store.maintenance.writers_look = True
+        store.maintenance.before_flush = flushed.wait
         written = 0
         while not store.crowded:
             store[b"%08d" % written] = VALUE
@@ -56,8 +56,8 @@ def test_on_a_full_disk_nobody_waits_for_a_flush() -> None:
     stands = threading.Event()
     files = WatchedFiles(MemoryFiles(), fault)
     with open_database("/db", "os", memtable_bytes=1 << 17, segment_bytes=1 << 20, files=files) as store:
-        store.writers_look = True
-        store.before_flush = stands.wait
+        store.maintenance.writers_look = True
+        store.maintenance.before_flush = stands.wait
         written = 0
         while not store.crowded:
             store[b"%08d" % written] = VALUE

@@ -23,7 +23,7 @@ if sys.argv[2] == "closed":
     db.close()
 cycle = [db, view, scan]
 if sys.argv[2] == "callback":
-    db.before_flush = cycle
+    db.maintenance.before_flush = cycle
 else:
     cycle.append(cycle)
 del db, view, scan, cycle

@@ -149,7 +149,7 @@ def test_a_corrupt_record_closes_the_connection(server):
 def test_only_unfinished_handshakes_time_out(server):
     with Peer(server.node.ports["redis"]) as stalled, connect(server) as idle, connect(server) as later:
         assert later.ask("PING") == b"+PONG\r\n"
-        server.call(lambda: server.node.redis.frontend.close_anonymous(0, in_handshake=True))
+        server.call(lambda: server.node.redis.frontend.client_control.close_anonymous(0, in_handshake=True))
         assert stalled.ended()
         assert idle.ask("PING") == b"+PONG\r\n"
 

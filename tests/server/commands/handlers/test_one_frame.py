@@ -28,7 +28,7 @@ def test_each_write_command_logs_at_most_one_group(tmp_path):
         host.peers.on_served = lambda *reply: served.append(reply)
 
         def run(*commands):
-            host.frontend.serve_forward(1, 1, 2, 0, b"".join(request(*each.split()) for each in commands))
+            host.frontend.batches.serve_forward(1, 1, 2, 0, b"".join(request(*each.split()) for each in commands))
             node.tick(lambda: served)
             return served.pop()[1]
 

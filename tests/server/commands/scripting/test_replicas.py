@@ -66,11 +66,11 @@ def test_a_reply_waits_for_the_undeclared_keys_that_it_has_read(node: Leased, pe
 
 def test_a_load_waits_for_every_live_member(node: Leased, peer: Peer) -> None:
     for body, alive in (("return 1", 0b111), ("return 2", 0b011)):
-        node.frontend.set_members(0b111, [HELD, 0, 0])
+        node.frontend.cluster.set_members(0b111, [HELD, 0, 0])
         peer.send(request("SCRIPT", "LOAD", body))
         node.tick(lambda: node.count("clients_held"))
         assert node.frontend.awaited_members() == 0b110
-        node.frontend.set_members(alive, [HELD, HELD, HELD if alive == 0b111 else 0])
+        node.frontend.cluster.set_members(alive, [HELD, HELD, HELD if alive == 0b111 else 0])
         assert decode(peer.reply()) == sha_of(body.encode())
 
 
@@ -153,8 +153,8 @@ def test_keys_of_other_replicas_end_the_script(node: Leased, peer: Peer) -> None
     declared, same_set, other_set, moving = map(key_in, range(4))
     read = [0b0111, 0b0111, 0b1011, *[0b0111] * (PARTITIONS - 3)]
     joint = [0, 0, 0, 0b1011, *[0] * (PARTITIONS - 4)]
-    node.frontend.set_ring(2, BITS, b"\xff\xff", read, read, joint)
-    node.frontend.set_members(0b1111, [HELD] * 4)
+    node.frontend.cluster.set_ring(2, BITS, b"\xff\xff", read, read, joint)
+    node.frontend.cluster.set_members(0b1111, [HELD] * 4)
     node.lead()
     for key, expected in ((other_set, b"-CROSSSLOT the script used"), (moving, b"-TRYAGAIN"), (same_set, b":1")):
         assert declared not in node.host.store

@@ -88,7 +88,7 @@ class Regions(Network):
         self.all[0].call("local_write")
         self.run(7.0)
         for node in self.others:
-            node.db.reclaim_space(truncate_log=True)
+            node.db.maintenance.reclaim_space(truncate_log=True)
 
     def setup(self, node):
         region = node.identity.region
@@ -178,7 +178,7 @@ def test_the_resync_from_a_node_that_was_replaced_during_the_outage_is_replayed_
         cluster.run(10.0)
     for node in cluster.others:
         node.write(node.name.encode(), b"1")
-        node.db.reclaim_space(truncate_log=True)
+        node.db.maintenance.reclaim_space(truncate_log=True)
     cluster.return_until(KEYS // 2)
     cluster.converge()
     assert cluster.local_resyncs() == 0

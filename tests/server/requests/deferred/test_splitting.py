@@ -64,7 +64,7 @@ def test_the_row_says_how_to_split(command: bytes, parts: list[bytes], replies: 
 @pytest.mark.trio
 async def test_a_wait_knows_which_nodes_have_run_a_command_that_was_divided() -> None:
     stages = MagicMock(home_of=lambda _: None, homes=MagicMock(home_of=lambda _: None))
-    stages.frontend.targets = lambda keys, _, writes: [key[0] - ord("a") for key in keys]
+    stages.frontend.cluster.targets = lambda keys, _, writes: [key[0] - ord("a") for key in keys]
     stages.frontend.key_map.view = int
     stages.remote.run_commands = lambda text, *more: more[-1](b":1\r\n", 1 if b"a1" in text else 4)
     client = MagicMock(id=7, wrote_at=0b1000, across=0, level=2, positions=None, take_patience=float)
@@ -77,6 +77,6 @@ async def test_a_wait_knows_which_nodes_have_run_a_command_that_was_divided() ->
 async def test_a_command_stays_whole_during_an_election() -> None:
     stages, words = MagicMock(run=AsyncMock(return_value=Answer(b":2\r\n", {}))), [b"DEL", b"a", b"b"]
     stages.home_of = lambda _: None
-    stages.frontend.targets = lambda keys, _, writes: [-1] * len(keys)
+    stages.frontend.cluster.targets = lambda keys, _, writes: [-1] * len(keys)
     await Intake(stages, 1.0).execute(words, Level.GLOBAL_QUORUM, None)
     assert [call.args[0].words for call in stages.run.await_args_list] == [words]

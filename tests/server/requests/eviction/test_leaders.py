@@ -34,11 +34,11 @@ def test_a_passing_set_of_partitions_does_not_divide_the_limit(node: Region) -> 
     node.host.call(lambda: Leased(node.host).lead())
     limit(node, 100 * KEY_BYTES, "allkeys-lru")
     for half in (ALL >> PARTITIONS // 2, ALL - (ALL >> PARTITIONS // 2)):
-        node.host.call(node.host.frontend.set_leaders, True, (half, half, half, 0), {}, {})
+        node.host.call(node.host.frontend.cluster.set_leaders, True, (half, half, half, 0), {}, {})
         assert settled_size(node) == 1
     # The key is too large for either half, once that lasts.
     for half in (ALL >> PARTITIONS // 2, ALL - (ALL >> PARTITIONS // 2)):
-        node.host.call(node.host.frontend.set_leaders, True, (half, half, half, 0), {}, {})
+        node.host.call(node.host.frontend.cluster.set_leaders, True, (half, half, half, 0), {}, {})
         advance(node, 6000)
         settled_size(node)
     assert settled_size(node) == 0

@@ -130,7 +130,7 @@ def test_events_wait_for_the_replica_sets_of_all_keys(tmp_path: Path) -> None:
     with ticking(tmp_path) as host:
         leader, sets = Leased(host), [0b011] * PARTITIONS
         sets[host.store.placement.partition_of(b"b", BITS)] = 0b101
-        host.frontend.set_ring(2, BITS, b"\xff\xff", sets, sets, [0] * PARTITIONS)
+        host.frontend.cluster.set_ring(2, BITS, b"\xff\xff", sets, sets, [0] * PARTITIONS)
         leader.acknowledge()
         leader.lead()
         host.pubsub.keyspace_events = "E$"
@@ -140,7 +140,7 @@ def test_events_wait_for_the_replica_sets_of_all_keys(tmp_path: Path) -> None:
             leader.acknowledge()
             leader.tick()
             assert silent(peer)
-            host.frontend.set_members(0b111, [HELD] * 3)
+            host.frontend.cluster.set_members(0b111, [HELD] * 3)
             assert [decode(peer.reply())[2] for _ in range(2)] == [b"a", b"b"]
 
 
@@ -168,7 +168,7 @@ def test_a_message_follows_the_replies_under_way(tmp_path: Path, leads: bool) ->
             publisher.send(request("publish", "c", "x"))
             node.tick(lambda: not silent(publisher))
             assert silent(peer)
-            node.acknowledge() if leads else host.frontend.forwarded(node.sent[0].number, b"+OK\r\n")
+            node.acknowledge() if leads else host.frontend.batches.forwarded(node.sent[0].number, b"+OK\r\n")
             assert [decode(peer.reply()) for _ in range(2)] == [b"OK", [b"message", b"c", b"x"]]
 
 

@@ -144,7 +144,7 @@ def test_the_keys_of_a_blocked_read_are_tracked_after_its_reply(tmp_path: Path) 
             node.tick(lambda: node.sent)
             if reply == b"+READY\r\n":
                 host.pubsub.received(PubSubReceived([(TRACKING, b"s", b"")]))
-            host.frontend.forwarded(node.sent.pop().number, reply)
+            host.frontend.batches.forwarded(node.sent.pop().number, reply)
         node.tick()
         host.pubsub.received(PubSubReceived([(TRACKING, b"s", b"")]))
         invalidation = [b"invalidate", [b"s"]]
@@ -204,7 +204,7 @@ def test_a_follower_reads_at_the_leader_and_flushes_after_the_reply(tmp_path: Pa
         host.pubsub.leaders_changed(LeadersChanged(leased=True, leaders=(("other", 1),)))
         node.tick()
         assert silent(peer)
-        host.frontend.forwarded(node.sent[0].number, b"$3\r\nold\r\n")
+        host.frontend.batches.forwarded(node.sent[0].number, b"$3\r\nold\r\n")
         assert [decode(peer.reply()) for _ in range(2)] == [b"old", [b"invalidate", None]]
 
 

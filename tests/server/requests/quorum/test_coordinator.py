@@ -215,7 +215,7 @@ def test_a_node_beside_the_largest_ring_knows_all_its_nodes(node: Node) -> None:
         )
     )
     node.ring(make_ring(2, lambda p: Assignment(holders), names), frozenset())
-    [target] = node.frontend.targets([ABC])
+    [target] = node.frontend.cluster.targets([ABC])
     assert node.coordination.name_of(target) == "n62"
     assert node.coordination.coordinators_of(ABC) == ["n62"]
     assert node.frontend.quorums.members == NODES_MAX + 1

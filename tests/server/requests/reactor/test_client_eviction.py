@@ -52,11 +52,11 @@ def test_other_clients_work_beside_stalled_ones(host: Serving):
         assert other.ask("MGET", *["page"] * 6).count(PAGE) == 6
         assert f"evicted_clients:{count(host, 'clients_evicted')}\r\n".encode() in other.ask("INFO", "stats")
         assert count(host, "buffer_bytes") <= BUDGET
-        evicted = host.frontend.take_evicted()
+        evicted = host.frontend.client_control.take_evicted()
         assert 0 < len(evicted) == count(host, "clients_evicted") < len(stalled)
         assert {each.address for each in evicted} <= addresses
         assert {each.name for each in evicted} == {"frozen"}
-        assert host.frontend.take_evicted() == []
+        assert host.frontend.client_control.take_evicted() == []
 
 
 @pytest.mark.slow
@@ -120,7 +120,9 @@ def test_a_client_that_leaks_subscriptions_is_refused_and_then_gives_way(tmp_pat
         assert 200 < sum(not reply.startswith(b"-") for reply in replies) < 256
         assert replies[-1].startswith(b"-ERR the node's memory for subscriptions is used up")
         assert not any(subscribe(other, command, number).startswith(b"-") for number in range(100))
-        assert [each.address for each in host.frontend.take_evicted()] == ["{}:{}".format(*leaking.sock.getsockname())]
+        assert [each.address for each in host.frontend.client_control.take_evicted()] == [
+            "{}:{}".format(*leaking.sock.getsockname())
+        ]
         assert other.ask("RESET") == b"+RESET\r\n"
         eventually(lambda: count(host, "buffer_bytes") < MIB // 4)
 

@@ -162,7 +162,7 @@ def test_database_and_user_reach_the_node_that_runs_the_command(leader: Leased, 
 
 @pytest.mark.parametrize("context", [b"", b"\x00\x05ab", b"\x00\x00\x02", b"\x00\x00\x01short"])
 def test_a_malformed_context_runs_nothing(leader: Leased, context: bytes) -> None:
-    leader.frontend.serve_forward(7, Level.ONE, 2, 0, request(context, "SET", "k", "v"), flags=CONTEXT)
+    leader.frontend.batches.serve_forward(7, Level.ONE, 2, 0, request(context, "SET", "k", "v"), flags=CONTEXT)
     leader.tick(lambda: leader.served)
     assert leader.served[0][1] == b"-ERR the context of a forwarded command is malformed\r\n"
     assert b"k" not in leader.host.store

@@ -153,14 +153,14 @@ def test_a_command_is_routed_and_rerouted_by_its_stored_key(follower: Leased) ->
     partition_of = follower.host.store.placement.partition_of
     key = next(key for key in (b"a", b"b", b"c") if partition_of(key, BITS) != partition_of(ONE + key, BITS))
     led = 1 << partition_of(ONE + key, BITS)
-    follower.frontend.set_leaders(True, (0, 0, 0, 0), {1: ALL & ~led, 2: led}, {})
+    follower.frontend.cluster.set_leaders(True, (0, 0, 0, 0), {1: ALL & ~led, 2: led}, {})
     with follower.host.connect() as peer:
         select(follower, peer, 1)
         peer.send(request("GET", key))
         follower.tick(lambda: follower.sent)
         first = follower.sent.pop()
-        follower.frontend.set_leaders(True, (0, 0, 0, 0), {2: ALL & ~led, 1: led}, {})
-        follower.frontend.forward_lost(first.number, sent=False)
+        follower.frontend.cluster.set_leaders(True, (0, 0, 0, 0), {2: ALL & ~led, 1: led}, {})
+        follower.frontend.batches.forward_lost(first.number, sent=False)
         follower.tick(lambda: follower.sent)
         assert (first.member, follower.sent[0].member) == (2, 1)
 

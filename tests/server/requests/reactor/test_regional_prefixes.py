@@ -10,6 +10,7 @@ from everwrite.errors import ConfigError
 from everwrite.feed.cursor import Selection
 from everwrite.feed.progress import starting_shard
 from everwrite.feed.reader import FeedReader
+from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.settings.global_settings import changed, check, parse_pairs
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.common.settings.scope_settings import key_map_of
@@ -71,12 +72,12 @@ def test_the_stored_keys():
 def test_a_scope_pin_moves_only_regional_keys_to_the_partition_of_their_database(pair, slots):
     (a, b), pins = pair, [database_pin(1), database_pin(2)]
     before, after = PlacementRule(8, pins, slots), PlacementRule(8, [*pins, min(SCOPE_PINS)], slots)
-    a.store.set_placement(before)
+    set_placement(a.store, before)
     a.run("select 1 / mset z 1 j:1 1 / select 2 / mset z 1 j:1 1")
     old, new = ([rule.partition_of(key, 8) for key in a.store] for rule in (before, after))
     assert (len({*old}), new) == (4, [old[0], old[1], old[0], old[3]])
     for node in pair:
-        node.store.set_placement(after)
+        set_placement(node.store, after)
     exchange(a.store, b.store)
     assert a.store.digest_leaves() == b.store.digest_leaves()
 

@@ -25,7 +25,9 @@ def node(tmp_path):
 
 @pytest.mark.parametrize(("expires", "answer"), [(True, EXPIRED), (False, b"+OK")])
 def test_a_write_that_starts_late_is_refused(node, expires, answer):
-    node.frontend.serve_forward(7, Level.ONE, 2, 1, request("GET", "k") + request("SET", "k", "v"), expires=expires)
+    node.frontend.batches.serve_forward(
+        7, Level.ONE, 2, 1, request("GET", "k") + request("SET", "k", "v"), expires=expires
+    )
     node.tick(lambda: node.served)
     assert node.served[0][1].startswith(b"$-1\r\n" + answer)
     assert (b"k" in node.host.store) is not expires
@@ -45,7 +47,7 @@ def test_writes_behind_a_quorum_timeout_are_not_run(node):
 
 def test_a_command_that_expires_before_its_batch_leaves_is_not_sent(node):
     node.follow(1)
-    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 1, request("SET", "k", "v"), flags=RELAY)
+    node.frontend.batches.serve_forward(7, Level.LOCAL_QUORUM, 2, 1, request("SET", "k", "v"), flags=RELAY)
     node.tick(lambda: node.served)
     assert node.served[0][1].startswith(b"-UNAVAILABLE")
     assert not node.sent
@@ -54,12 +56,12 @@ def test_a_command_that_expires_before_its_batch_leaves_is_not_sent(node):
 def test_a_relay_passes_on_only_the_remaining_time(node):
     node.follow(1)
     text = request("SET", "k", "v") * 300  # more than the first run takes
-    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, HOUR_NS, text, flags=RELAY, expires=True)
+    node.frontend.batches.serve_forward(7, Level.LOCAL_QUORUM, 2, HOUR_NS, text, flags=RELAY, expires=True)
     node.tick(lambda: node.sent)
     answer_at = time.monotonic() + 0.05
     eventually(lambda: time.monotonic() > answer_at)
     first = node.sent.pop()
-    node.frontend.forwarded(first.number, b"+OK\r\n" * first.count)
+    node.frontend.batches.forwarded(first.number, b"+OK\r\n" * first.count)
     node.tick(lambda: node.sent)
     assert node.sent[0].count == 300 - first.count
     assert node.sent[0].timeout_ns < 0.9 * (HOUR_NS - 0.04e9)

@@ -39,10 +39,10 @@ def test_waits_that_arrive_out_of_order_are_served_by_their_tickets(region: Wire
     leader, tickets = region.leader, [5, 9, 1, 7, 3, 8, 2, 6, 4]
     for ticket in tickets:
         wait = struct.pack("<qB?", ticket, 0, False) + request("xread", "block", 0, "streams", "other", "s", 0, 0)
-        leader.frontend.serve_forward(ticket, 2, 2, 0, wait, flags=BLOCKING)
-    leader.frontend.cancel(6)
+        leader.frontend.batches.serve_forward(ticket, 2, 2, 0, wait, flags=BLOCKING)
+    leader.frontend.batches.cancel(6)
     assert leader.count("blocking_keys") == 2
-    leader.frontend.serve_forward(10, 1, 2, 10**10, request("xadd", "s", "1-1", "f", "v"))
+    leader.frontend.batches.serve_forward(10, 1, 2, 10**10, request("xadd", "s", "1-1", "f", "v"))
     leader.tick(lambda: len(leader.served) > len(tickets))
     answered = [served[0] for served in leader.served if served[1] == b"+READY\r\n"]
     assert (answered, leader.count("blocking_keys")) == ([1, 2, 3, 4, 5, 7, 8, 9], 0)
@@ -119,7 +119,7 @@ def test_a_sharded_leader_that_is_catching_up_asks_its_replicas_once_for_a_waite
     peer = region.block("blpop q 0")
     region.kill(1)
     successor = region.nodes[2]
-    successor.frontend.set_ring(2, BITS, b"\xff\xff", sets, sets, [0] * PARTITIONS)
+    successor.frontend.cluster.set_ring(2, BITS, b"\xff\xff", sets, sets, [0] * PARTITIONS)
     successor.acknowledge()
     successor.lead(catching_up=ALL)
     region.follower.follow(2)
@@ -190,7 +190,7 @@ def test_a_drain_closes_blocked_clients(region: Wired) -> None:
     [b"", bytes(10) + request("get", "k"), bytes(10) + request("blpop", "k"), bytes(8) + b"\x10\0blpop k 0\r\n"],
 )
 def test_a_malformed_wait_is_answered_with_an_error(region: Wired, text: bytes) -> None:
-    region.leader.frontend.serve_forward(1, 2, 2, 0, text, flags=BLOCKING)
+    region.leader.frontend.batches.serve_forward(1, 2, 2, 0, text, flags=BLOCKING)
     region.leader.tick(lambda: region.leader.served)
     assert region.leader.served[0][1].startswith(b"-ERR the request to wait")
 

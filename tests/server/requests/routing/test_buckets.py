@@ -22,7 +22,7 @@ class Region(Leveled):
 
     def members(self, *acked: int, recovering: bool = False) -> None:
         """All live; so far the others hold what this one has written."""
-        self.host.frontend.set_members(0b111, [HELD, *acked], recovering=recovering)
+        self.host.frontend.cluster.set_members(0b111, [HELD, *acked], recovering=recovering)
 
 
 @pytest.fixture
@@ -143,11 +143,11 @@ def test_what_is_forwarded_takes_the_level_along(region: Region) -> None:
     sent: list[tuple[int, bytes]] = []
     frontend = region.host.frontend
     region.host.peers.send_batch = lambda *batch: sent.append((batch[2], batch[6]))
-    frontend.set_reachable(0b110)
+    frontend.cluster.set_reachable(0b110)
     masks = [0b110] * 16
-    frontend.set_ring(1, 4, bytes(2), masks, masks, [0] * 16)
+    frontend.cluster.set_ring(1, 4, bytes(2), masks, masks, [0] * 16)
     region.members(0, 0)
-    frontend.set_routes([[1, 2]] * 16)
+    frontend.cluster.set_routes([[1, 2]] * 16)
     with region.host.connect() as peer:
         commands = [("GET", "one:k"), ("SET", "all:k", "v"), ("GET", "k")]
         peer.send(b"".join(request(*command) for command in commands))

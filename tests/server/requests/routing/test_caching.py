@@ -27,7 +27,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
         node.frontend.caching.begin(HotCache(1 << 20, 60_000), lambda member, keys: told.append((member, keys)))
         node.frontend.caching.set_owners(bytes(PARTITIONS), BITS)
         node.frontend.caching.set_watched(0b110)
-        node.frontend.set_reachable(0b1110)
+        node.frontend.cluster.set_reachable(0b1110)
         yield node
 
 
@@ -49,7 +49,7 @@ def sent(node: Node, count: int) -> list[tuple[int, bytes]]:
 def answer(node: Node, *replies: bytes) -> None:
     batches, node.sent[:] = list(node.sent), []
     for batch, reply in zip(batches, replies, strict=True):
-        node.frontend.forwarded(batch.number, reply)
+        node.frontend.batches.forwarded(batch.number, reply)
 
 
 def read_k(node: Node, peer: Peer, *, asked: bool) -> None:
@@ -131,7 +131,7 @@ def test_a_change_ends_what_is_kept_and_so_does_the_loss_of_who_tells(node: Node
         caching.cache.end_keys(changed(b"other", b"k"))
         read(asked=True)
         read(asked=False)
-        node.frontend.set_reachable(0b1100)
+        node.frontend.cluster.set_reachable(0b1100)
         read(asked=True)
         read(asked=False)
         caching.set_watched(0b010)
@@ -206,7 +206,7 @@ def test_what_was_written_here_is_read_here(node: Node) -> None:
         sent(node, 1)
         answer(node, b"+OK\r\n")
         assert writer.reply() == b"+OK\r\n"
-        node.frontend.forwarded(slow[0].number, b"$3\r\nold\r\n")
+        node.frontend.batches.forwarded(slow[0].number, b"$3\r\nold\r\n")
         for key in ("k", "slow"):
             writer.send(request("GET", key))
             assert sent(node, 1)[0][1] == request("GET", key)
@@ -235,7 +235,7 @@ def test_the_owner_is_asked_and_told_and_if_it_is_gone_the_data_node(node: Node)
         peer.send(request("GET", "k") + request("SET", "k", 1))
         assert sent(node, 1) == [(OWNER, request("GET", "k"))], "the write could overtake the read"
         node.sent.clear()
-        node.frontend.set_reachable(0b0110)
+        node.frontend.cluster.set_reachable(0b0110)
         assert sent(node, 1) == [(1, request("GET", "k"))]
         answer(node, b"$1\r\nv\r\n")
         assert sent(node, 1) == [(1, request("SET", "k", 1))]
@@ -245,7 +245,7 @@ def test_the_owner_is_asked_and_told_and_if_it_is_gone_the_data_node(node: Node)
 
 def test_what_another_node_that_caches_sends_is_answered_and_never_sent_back(node: Node) -> None:
     def serve(token: int, level: Level, text: bytes) -> None:
-        assert node.frontend.serve_forward(token, level, 2, 0, text)
+        assert node.frontend.batches.serve_forward(token, level, 2, 0, text)
 
     serve(7, Level.ONE, request("GET", "k"))
     sent(node, 1)
@@ -322,14 +322,14 @@ def test_what_is_known_is_answered_when_the_region_is_unwell_and_nobody_can_be_a
         answer(node, b"+OK\r\n")
         assert [peer.reply(), peer.reply()] == [b"$3\r\nold\r\n", b"+OK\r\n"]
         caching.set_watched(0)
-        node.frontend.set_reachable(0b1000)
+        node.frontend.cluster.set_reachable(0b1000)
         assert asked("GET", "k").startswith(b"-UNAVAILABLE")
         caching.lasting = True
         assert asked("GET", "k") == b"$1\r\nv\r\n"
         # What was written here is seen, or nothing is; nor is anything older than it was for another node's clients.
         assert asked("GET", "written").startswith(b"-UNAVAILABLE")
         assert asked("SET", "k", "w").startswith(b"-UNAVAILABLE")
-        assert node.frontend.serve_forward(7, Level.ONE, 2, 0, request("GET", "k"))
+        assert node.frontend.batches.serve_forward(7, Level.ONE, 2, 0, request("GET", "k"))
         node.tick(lambda: node.served)
         assert node.served[0][1].startswith(b"-UNAVAILABLE")
         assert asked("EW.CACHE", "OFF") == b"+OK\r\n"
@@ -339,7 +339,7 @@ def test_what_is_known_is_answered_when_the_region_is_unwell_and_nobody_can_be_a
         assert asked("GET", "k").startswith(b"-UNAVAILABLE")
         assert asked("EW.CONSISTENCY", "ONE") == b"+OK\r\n"
         # Whoever is back knows better.
-        node.frontend.set_reachable(0b1010)
+        node.frontend.cluster.set_reachable(0b1010)
         read_k(node, peer, asked=True)
 
 
@@ -351,7 +351,7 @@ def test_a_write_of_unknown_fate_is_told_to_whoever_caches_its_key(node: Node) -
         assert batch[0] == 1
         number = node.sent[0].number
         node.sent.clear()
-        node.frontend.forward_lost(number, sent=True)
+        node.frontend.batches.forward_lost(number, sent=True)
         assert peer.reply().startswith(b"-WRITETIMEOUT")
         assert node.told == [(OWNER, changed(b"k"))]  # type: ignore[attr-defined]
 
@@ -363,7 +363,9 @@ def test_a_part_of_a_read_of_several_nodes_keys_goes_past_the_cache(node: Node) 
         answer(node, b"*1\r\n$3\r\nold\r\n")
         assert peer.reply() == b"*1\r\n$3\r\nold\r\n"
     for bypass in (False, True):
-        assert node.frontend.serve_forward(7, Level.ONE, 2, 10**9, request("MGET", "k"), roams=True, bypass=bypass)
+        assert node.frontend.batches.serve_forward(
+            7, Level.ONE, 2, 10**9, request("MGET", "k"), roams=True, bypass=bypass
+        )
         if bypass:
             assert sent(node, 1) == [(1, request("MGET", "k"))]
         else:

@@ -64,13 +64,13 @@ def test_a_forwarded_write_waits_for_the_leader(node: Leased, peer: Peer) -> Non
     peer.send(request("INCR", "n"))
     node.tick(lambda: node.sent)
     outwait(node)
-    node.frontend.forwarded(node.sent[0].number, b":7\r\n")
+    node.frontend.batches.forwarded(node.sent[0].number, b":7\r\n")
     assert reply(node, peer) == b":7\r\n"
 
 
 def test_a_quorum_read_is_repeated(node: Leased, peer: Peer) -> None:
     node.lead()
-    node.frontend.serve_forward(7, Level.ALL, 2, 0, request("GET", "k"))
+    node.frontend.batches.serve_forward(7, Level.ALL, 2, 0, request("GET", "k"))
     node.tick(lambda: node.asked)
     outwait(node)
     assert (len(node.asked), node.served) == (2, [])
@@ -82,14 +82,16 @@ def test_a_quorum_read_is_repeated(node: Leased, peer: Peer) -> None:
 
 def test_a_late_write_goes_back_to_its_sender(node: Leased) -> None:
     node.lead()
-    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 1, request("SET", "k", "v"), expires=True)
+    node.frontend.batches.serve_forward(7, Level.LOCAL_QUORUM, 2, 1, request("SET", "k", "v"), expires=True)
     node.tick(lambda: node.served)
     _, replies, _, refused, _ = node.served[0]
     assert (replies, bool(refused), b"k" in node.host.store) == (b"", True, False)
 
 
 def test_a_relay_gives_up_before_its_sender(node: Leased) -> None:
-    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 10**7, request("SET", "k", "v"), flags=RELAY, expires=True)
+    node.frontend.batches.serve_forward(
+        7, Level.LOCAL_QUORUM, 2, 10**7, request("SET", "k", "v"), flags=RELAY, expires=True
+    )
     node.tick(lambda: node.served)
     assert node.served[0][1].startswith(b"-UNAVAILABLE")
 
@@ -113,7 +115,7 @@ def test_a_clients_own_deadline_is_kept(node: Leased, peer: Peer) -> None:
 
 def test_a_write_to_a_moving_partition_times_out(node: Leased, peer: Peer) -> None:
     everyone = [0b111] * PARTITIONS
-    node.frontend.set_ring(2, BITS, b"\xff\xff", everyone, everyone, [0b011] * PARTITIONS)
+    node.frontend.cluster.set_ring(2, BITS, b"\xff\xff", everyone, everyone, [0b011] * PARTITIONS)
     node.acknowledge(0)
     node.lead()
     outwait(node)
@@ -127,6 +129,6 @@ def test_a_ring_change_ends_the_wait_of_an_overdue_write(node: Leased, peer: Pee
     node.tick(lambda: node.count("clients_held"))
     outwait(node)
     everyone = [0b111] * PARTITIONS
-    node.frontend.set_ring(2, BITS, b"\xff\xff", everyone, everyone, [0] * PARTITIONS)
+    node.frontend.cluster.set_ring(2, BITS, b"\xff\xff", everyone, everyone, [0] * PARTITIONS)
     node.acknowledge()
     assert reply(node, peer).startswith(b"-WRITETIMEOUT")

@@ -58,16 +58,16 @@ class Node:
         host.peers.on_served = lambda *reply: self.served.append(reply)
         host.peers.ask = lambda *_: None
         self.frontend.set_levels(consistency=Level.ONE, timeout_seconds=3600)
-        self.frontend.set_reachable(0b110)
+        self.frontend.cluster.set_reachable(0b110)
         self._epoch = 0
         self.route(set(), [[1, 2]] * PARTITIONS)
 
     def route(self, serving: set[int], coordinators: list[list[int]], moved: list[int] | None = None) -> None:
         self._epoch += 1
         masks = [sum(1 << member for member in members) for members in coordinators]
-        self.frontend.set_ring(self._epoch, BITS, bitmap(serving), masks, masks, [0] * PARTITIONS)
-        self.frontend.set_members(0b111, [(1 << 64) - 1, 0, 0])
-        self.frontend.set_routes(coordinators, moved=moved)
+        self.frontend.cluster.set_ring(self._epoch, BITS, bitmap(serving), masks, masks, [0] * PARTITIONS)
+        self.frontend.cluster.set_members(0b111, [(1 << 64) - 1, 0, 0])
+        self.frontend.cluster.set_routes(coordinators, moved=moved)
 
     def tick(self, until: Callable[[], object] = lambda: True) -> None:
         def settled() -> bool:
@@ -107,7 +107,7 @@ def test_a_command_of_another_nodes_key_is_sent_there_as_it_came(node: Node) -> 
         assert node.sent[0].text == command
         assert silent(peer)
         assert len(node.host.store) == 0
-        node.frontend.forwarded(node.sent[0].number, b"+OK\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"+OK\r\n")
         assert peer.reply() == b"+OK\r\n"
         assert node.count("forwards_waiting") == 0
 
@@ -122,15 +122,15 @@ def test_replies_come_in_order_though_the_targets_answer_in_any(node: Node) -> N
         by_member = {batch.member: batch for batch in node.sent}
         assert by_member[1].text == b"".join(request("GET", key) for key in keys[::2])
         assert by_member[2].text == b"".join(request("GET", key) for key in keys[1::2])
-        node.frontend.forwarded(by_member[2].number, b":1\r\n:3\r\n:5\r\n")
+        node.frontend.batches.forwarded(by_member[2].number, b":1\r\n:3\r\n:5\r\n")
         assert silent(peer)
-        node.frontend.forwarded(by_member[1].number, b":0\r\n:2\r\n$3\r", more=True)
-        node.frontend.forwarded(by_member[1].number, b"\nfor\r\n")
+        node.frontend.batches.forwarded(by_member[1].number, b":0\r\n:2\r\n$3\r", more=True)
+        node.frontend.batches.forwarded(by_member[1].number, b"\nfor\r\n")
         node.tick(lambda: len(node.sent) == 3)
         assert [peer.reply() for _ in range(7)] == [
             b":0\r\n", b":1\r\n", b":2\r\n", b":3\r\n", b"$3\r\nfor\r\n", b":5\r\n", b"+PONG\r\n",
         ]  # fmt: skip
-        node.frontend.forwarded(node.sent[2].number, b"$-1\r\n")
+        node.frontend.batches.forwarded(node.sent[2].number, b"$-1\r\n")
         assert peer.reply() == b"$-1\r\n"
 
 
@@ -143,7 +143,7 @@ def test_a_tick_sends_one_batch_to_each_target_level_and_protocol(node: Node) ->
         texts = {(batch.level, batch.text) for batch in node.sent}
         assert (Level.ALL, request("GET", "k")) in texts
         for batch in node.sent:
-            node.frontend.forwarded(batch.number, b":7\r\n" * batch.count)
+            node.frontend.batches.forwarded(batch.number, b":7\r\n" * batch.count)
         assert [one.reply(), other.reply(), other.reply()] == [b":7\r\n"] * 3
         assert [third.reply(), third.reply()] == [b"+OK\r\n", b":7\r\n"]
 
@@ -159,7 +159,7 @@ def test_what_is_served_here_runs_here(node: Node) -> None:
         node.tick(lambda: node.sent)
         assert peer.reply() == b"+OK\r\n"
         assert silent(peer)
-        node.frontend.forwarded(node.sent[0].number, b"$1\r\ny\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"$1\r\ny\r\n")
         node.tick()
         assert [peer.reply(), peer.reply(), peer.reply()] == [
             b"$1\r\ny\r\n", b"*2\r\n$1\r\nx\r\n$-1\r\n", b"+PONG\r\n",
@@ -171,10 +171,10 @@ def test_a_refused_batch_goes_to_another_coordinator_from_where_it_stopped(node:
     with node.host.connect() as peer:
         peer.send(request("SET", "k", 1) + request("INCR", "k") + request("INCR", "k"))
         node.tick(lambda: node.sent)
-        node.frontend.forwarded(node.sent[0].number, b"+OK\r\n", refused="not mine")
+        node.frontend.batches.forwarded(node.sent[0].number, b"+OK\r\n", refused="not mine")
         assert node.sent[1].member == 2
         assert node.sent[1].text == request("INCR", "k") * 2
-        node.frontend.forwarded(node.sent[1].number, b":2\r\n:3\r\n")
+        node.frontend.batches.forwarded(node.sent[1].number, b":2\r\n:3\r\n")
         assert [peer.reply() for _ in range(3)] == [b"+OK\r\n", b":2\r\n", b":3\r\n"]
         assert node.count("forwards_refused") == 1
         assert node.count("forwards_retried") == 2
@@ -184,12 +184,12 @@ def test_what_all_have_refused_is_tried_again_when_the_ring_changes_or_after_a_w
     with node.host.connect() as peer:
         peer.send(request("GET", "k"))
         node.tick(lambda: node.sent)
-        node.frontend.forwarded(node.sent[0].number, b"", refused="not mine")
-        node.frontend.forwarded(node.sent[1].number, b"", refused="not mine")
+        node.frontend.batches.forwarded(node.sent[0].number, b"", refused="not mine")
+        node.frontend.batches.forwarded(node.sent[1].number, b"", refused="not mine")
         assert [batch.member for batch in node.sent] == [1, 2]
         node.route(set(), [[2]] * PARTITIONS)
         assert [batch.member for batch in node.sent] == [1, 2, 2]
-        node.frontend.forwarded(node.sent[2].number, b"", refused="not yet")
+        node.frontend.batches.forwarded(node.sent[2].number, b"", refused="not yet")
 
         def tried_again() -> bool:
             node.frontend.expire()
@@ -198,7 +198,7 @@ def test_what_all_have_refused_is_tried_again_when_the_ring_changes_or_after_a_w
         eventually(tried_again)
         # Now it is this node's own.
         node.route(set(range(PARTITIONS)), [[0]] * PARTITIONS)
-        node.frontend.forwarded(node.sent[3].number, b"", refused="not any more")
+        node.frontend.batches.forwarded(node.sent[3].number, b"", refused="not any more")
         node.tick(lambda: node.count("forwards_waiting") == 0)
         assert peer.reply() == b"$-1\r\n"
 
@@ -208,11 +208,11 @@ def test_of_a_lost_target_reads_go_elsewhere_and_writes_are_unknown(node: Node) 
         key, other = node.keys_of({1})[0], node.keys_of({2})[0]
         peer.send(request("GET", key) + request("GET", other) + request("SET", key, "v") + request("GET", key))
         node.tick(lambda: node.sent)
-        node.frontend.forward_lost(node.sent[0].number, sent=True)
+        node.frontend.batches.forward_lost(node.sent[0].number, sent=True)
         # What was read before the write may show it now.
         assert node.sent[1].member == 2
         assert node.sent[1].text == request("GET", other) + request("GET", key)
-        node.frontend.forwarded(node.sent[1].number, b"$-1\r\n$1\r\nv\r\n")
+        node.frontend.batches.forwarded(node.sent[1].number, b"$-1\r\n$1\r\nv\r\n")
         assert peer.reply().startswith(READ_TIMEOUT)
         assert peer.reply() == b"$-1\r\n"
         assert peer.reply().startswith(UNKNOWN)
@@ -220,25 +220,25 @@ def test_of_a_lost_target_reads_go_elsewhere_and_writes_are_unknown(node: Node) 
         # What was never sent is as good as new.
         peer.send(request("SET", "k", "w"))
         node.tick(lambda: len(node.sent) == 3)
-        node.frontend.forward_lost(node.sent[2].number, sent=False)
+        node.frontend.batches.forward_lost(node.sent[2].number, sent=False)
         assert node.sent[3].text == request("SET", "k", "w")
-        node.frontend.forwarded(node.sent[3].number, b"+OK\r\n")
+        node.frontend.batches.forwarded(node.sent[3].number, b"+OK\r\n")
         assert peer.reply() == b"+OK\r\n"
 
 
 def test_without_anyone_to_reach_commands_are_refused_at_once(node: Node) -> None:
     with node.host.connect() as peer:
-        node.frontend.set_reachable(0)
+        node.frontend.cluster.set_reachable(0)
         peer.send(request("SET", "k", "v") + request("PING"))
         node.tick(lambda: node.count("forwards_unreachable"))
         assert peer.reply().startswith(UNAVAILABLE)
         assert peer.reply() == b"+PONG\r\n"
-        node.frontend.set_reachable(0b100)
+        node.frontend.cluster.set_reachable(0b100)
         peer.send(request("SET", "k", "v"))
         node.tick(lambda: node.sent)
         assert node.sent[0].member == 2
-        node.frontend.set_reachable(0)
-        node.frontend.forward_lost(node.sent[0].number, sent=False)
+        node.frontend.cluster.set_reachable(0)
+        node.frontend.batches.forward_lost(node.sent[0].number, sent=False)
         assert peer.reply().startswith(UNAVAILABLE)
 
 
@@ -257,7 +257,7 @@ def test_deadlines_hold_whatever_the_target_does(node: Node) -> None:
         assert peer.reply().startswith(READ_TIMEOUT)
         assert peer.reply().startswith(UNKNOWN)
         # The late replies are nobody's.
-        node.frontend.forwarded(node.sent[0].number, b"$-1\r\n+OK\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"$-1\r\n+OK\r\n")
         assert silent(peer)
         peer.send(request("SET", "k", "v"))
         node.tick(lambda: node.count("forwards_waiting") == 1)
@@ -274,7 +274,7 @@ def test_a_client_that_leaves_is_owed_nothing(node: Node) -> None:
             leaving.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         node.tick(lambda: node.count("connected_clients") == 1)
         for batch in node.sent:
-            node.frontend.forwarded(batch.number, b":1\r\n" * batch.count)
+            node.frontend.batches.forwarded(batch.number, b":1\r\n" * batch.count)
         assert staying.reply() == b":1\r\n"
         assert node.count("forwards_waiting") == 0
 
@@ -285,7 +285,7 @@ def test_it_is_known_who_ran_a_connections_writes(node: Node) -> None:
         node.tick(lambda: node.sent)
         [client] = node.frontend.clients()
         assert client.wrote_at == 0b010
-        node.frontend.forwarded(node.sent[0].number, b"$-1\r\n", refused="not mine")
+        node.frontend.batches.forwarded(node.sent[0].number, b"$-1\r\n", refused="not mine")
         assert client.wrote_at == 0b110
         # Another one comes first now; who has left is waited for no more.
         node.route(set(), [[1, 2, 3]] * PARTITIONS, [0, 2, 3])
@@ -311,7 +311,7 @@ def test_replies_that_are_none_lose_the_batch(node: Node, replies: bytes) -> Non
         peer.send(request("SET", "k", "v") + request("SET", "l", "v"))
         node.tick(lambda: node.sent)
         with pytest.raises(ProtocolError):
-            node.frontend.forwarded(node.sent[0].number, replies)
+            node.frontend.batches.forwarded(node.sent[0].number, replies)
         answers = [peer.reply(), peer.reply()]
         assert answers[1].startswith(UNKNOWN) or (replies.count(b":") == 3 and answers[1] == b":2\r\n")
         assert node.count("forwards_waiting") == 0
@@ -325,14 +325,14 @@ def test_replies_may_be_split_anywhere(node: Node, piece: int) -> None:
         peer.send(request("GET", "k") * len(replies))
         node.tick(lambda: node.sent)
         for at in range(0, len(data), piece):
-            node.frontend.forwarded(node.sent[0].number, data[at : at + piece], more=at + piece < len(data))
+            node.frontend.batches.forwarded(node.sent[0].number, data[at : at + piece], more=at + piece < len(data))
         assert [peer.reply() for _ in replies] == replies
 
 
 def test_serves_other_nodes_as_clients(node: Node) -> None:
     node.route(set(range(PARTITIONS)), [[0, 1]] * PARTITIONS)
     text = request("SET", "k", "v") + request("GET", "k") + request("EW.WHY", "k") + b"INCR n\r\n"
-    assert node.frontend.serve_forward(9, Level.ONE, 3, 10**9, text)
+    assert node.frontend.batches.serve_forward(9, Level.ONE, 3, 10**9, text)
     node.tick(lambda: node.served)
     token, replies, more, refused, _ = node.served[0]
     assert (token, more, refused) == (9, False, "")
@@ -346,7 +346,7 @@ def test_refuses_from_the_first_command_on_that_it_does_not_serve(node: Node) ->
     node.route({0}, [[0, 1]] + [[1, 2]] * (PARTITIONS - 1))
     mine, other = node.keys_of({0})[0], node.keys_of({1})[0]
     text = request("SET", mine, 1) + request("SET", other, 1) + request("INCR", mine)
-    assert node.frontend.serve_forward(9, Level.ONE, 2, 10**9, text)
+    assert node.frontend.batches.serve_forward(9, Level.ONE, 2, 10**9, text)
     node.tick(lambda: node.served)
     token, replies, more, refused, _ = node.served[0]
     assert (token, replies, more) == (9, b"+OK\r\n", False)
@@ -359,7 +359,7 @@ def scan_of(node: Node, cursor: bytes, partitions: set[int], *options: bytes) ->
     """What another node is answered that has these partitions listed."""
     node.served.clear()
     text = request("SCAN", cursor, "COUNT", 5, "PARTITIONS", bitmap(partitions), *options)
-    assert node.frontend.serve_forward(9, Level.ONE, 2, 10**9, text)
+    assert node.frontend.batches.serve_forward(9, Level.ONE, 2, 10**9, text)
     node.tick(lambda: node.served)
     return node.served[0][1]
 
@@ -398,7 +398,7 @@ def test_a_node_that_serves_all_partitions_counts_them_itself(node: Node) -> Non
 def test_hands_out_large_replies_in_pieces(node: Node) -> None:
     node.route(set(range(PARTITIONS)), [[0, 1]] * PARTITIONS)
     node.host.store.put(b"k", b"v" * MIB)
-    assert node.frontend.serve_forward(9, Level.ONE, 2, 10**9, request("GET", "k") * 5)
+    assert node.frontend.batches.serve_forward(9, Level.ONE, 2, 10**9, request("GET", "k") * 5)
     node.tick(lambda: node.served and not node.served[-1][2])
     assert len(node.served) > 1
     assert all(more for _, _, more, _, _ in node.served[:-1])
@@ -408,11 +408,11 @@ def test_hands_out_large_replies_in_pieces(node: Node) -> None:
 def test_virtual_connections_are_served_while_it_drains_but_not_once_it_is_closed(node: Node) -> None:
     node.route(set(range(PARTITIONS)), [[0, 1]] * PARTITIONS)
     node.frontend.drain()
-    assert node.frontend.serve_forward(9, Level.ONE, 2, 10**9, request("GET", "k"))
+    assert node.frontend.batches.serve_forward(9, Level.ONE, 2, 10**9, request("GET", "k"))
     node.tick(lambda: node.served)
     assert node.served[0][1] == b"$-1\r\n"
     node.frontend.close_all()
-    assert not node.frontend.serve_forward(10, Level.ONE, 2, 10**9, request("GET", "k"))
+    assert not node.frontend.batches.serve_forward(10, Level.ONE, 2, 10**9, request("GET", "k"))
 
 
 class Pair:
@@ -422,7 +422,7 @@ class Pair:
         self.nodes = nodes
         halves = set(range(8)), set(range(8, 16))
         for node, half in zip(nodes, halves, strict=True):
-            node.frontend.set_reachable(0b10)
+            node.frontend.cluster.set_reachable(0b10)
             node.route(half, [[0] if partition in half else [1] for partition in range(PARTITIONS)])
 
     def run(self, until: Callable[[], object]) -> None:
@@ -430,12 +430,12 @@ class Pair:
             for node, other in (self.nodes, self.nodes[::-1]):
                 node.frontend.tick()
                 for batch in node.sent:
-                    assert other.frontend.serve_forward(
+                    assert other.frontend.batches.serve_forward(
                         batch.number, batch.level, batch.protocol, batch.timeout_ns, batch.text
                     )
                 node.sent.clear()
                 for token, replies, more, refused, _ in node.served:
-                    other.frontend.forwarded(token, replies, more=more, refused=refused)
+                    other.frontend.batches.forwarded(token, replies, more=more, refused=refused)
                 node.served.clear()
             return bool(until())
 

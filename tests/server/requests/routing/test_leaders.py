@@ -46,7 +46,7 @@ def test_messages_need_an_acknowledgement_within_their_tenure(node: Leased, depo
         peer.send(request("EVAL", "redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', 'news', 1)", 1, "k"))
         node.tick(lambda: events.waiting)
         node.renew(0)
-        node.frontend.set_leaders(True, (ALL, 0, 0, 0), {}, {})
+        node.frontend.cluster.set_leaders(True, (ALL, 0, 0, 0), {}, {})
         node.acknowledge()
         node.tick()
         assert events.waiting == 1
@@ -61,7 +61,7 @@ def test_messages_need_an_acknowledgement_within_their_tenure(node: Leased, depo
 def test_a_handover_keeps_the_messages_of_an_acknowledged_command(node: Leased, lapsed: bool) -> None:
     # The member that acknowledges is no replica of `other`.
     replicas = [0b101 if each == partition_of(b"other", BITS) else 0b111 for each in range(1 << BITS)]
-    node.frontend.set_ring(2, BITS, b"\xff\xff", replicas, replicas, [0] * len(replicas))
+    node.frontend.cluster.set_ring(2, BITS, b"\xff\xff", replicas, replicas, [0] * len(replicas))
     node.acknowledge(0)
     node.lead()
     events, script = node.frontend.events, "redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', 'news', 1) return 1"
@@ -87,7 +87,7 @@ def test_the_leader_awaits_the_live_follower_that_is_furthest_ahead(node: Leased
         peer.send(request("SET", "k", "v"))
         node.tick(lambda: node.count("clients_held"))
         for alive, acked, awaited in ((0b111, (2, 1), 0b010), (0b111, (1, 2), 0b100), (0b011, (1, 2), 0b010)):
-            node.frontend.set_members(alive, [HELD, *acked])
+            node.frontend.cluster.set_members(alive, [HELD, *acked])
             assert node.frontend.awaited_members() == awaited
         node.acknowledge()
         assert peer.reply() == b"+OK\r\n"
@@ -155,7 +155,7 @@ def test_a_deposed_leader_reports_writes_as_unknown_and_repeats_the_rest(node: L
         assert peer.reply().startswith(b"-WRITETIMEOUT the leader lost its lease")
         node.tick(lambda: node.sent)
         assert [(batch.member, batch.text) for batch in node.sent] == [(2, b"".join(again))]
-        node.frontend.forwarded(node.sent[0].number, b"$-1\r\n+OK\r\n$-1\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"$-1\r\n+OK\r\n$-1\r\n")
         assert [peer.reply() for _ in again] == [b"$-1\r\n", b"+OK\r\n", b"$-1\r\n"]
 
 
@@ -174,7 +174,7 @@ def test_a_read_is_not_repeated_behind_a_write_of_its_pipeline(node: Leased) -> 
 def test_a_deposed_leader_refuses_the_forwarded_reads_that_waited(node: Leased) -> None:
     node.lead()
     node.host.store.put(b"k", b"v")
-    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("GET", "other") + request("GET", "k"))
+    node.frontend.batches.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("GET", "other") + request("GET", "k"))
     node.tick(lambda: node.count("clients_held"))
     node.follow(None)
     node.tick(lambda: node.served)
@@ -189,7 +189,7 @@ def test_commands_wait_for_an_election_and_keep_their_order(node: Leased) -> Non
         assert not node.sent
         node.follow(1)
         assert [(batch.member, batch.text) for batch in node.sent] == [(1, commands)]
-        node.frontend.forwarded(node.sent[0].number, b"+OK\r\n$-1\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"+OK\r\n$-1\r\n")
         node.tick(lambda: node.count("commands_processed") == 2)
         assert [peer.reply() for _ in range(4)] == [b"+OK\r\n", b"$-1\r\n", b"+OK\r\n", b"$-1\r\n"]
 
@@ -199,11 +199,11 @@ def test_when_the_leader_is_lost_only_sent_writes_are_unknown(node: Leased) -> N
     with node.host.connect() as peer:
         peer.send(request("GET", "read") + request("SET", "written", 1))
         node.tick(lambda: node.sent)
-        node.frontend.set_reachable(0b100)
-        node.frontend.forward_lost(node.sent.pop().number, sent=True)
+        node.frontend.cluster.set_reachable(0b100)
+        node.frontend.batches.forward_lost(node.sent.pop().number, sent=True)
         node.follow(2)
         assert [(batch.member, batch.text) for batch in node.sent] == [(2, request("GET", "read"))]
-        node.frontend.forwarded(node.sent[0].number, b"$-1\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"$-1\r\n")
         assert peer.reply() == b"$-1\r\n"
         assert peer.reply().startswith(b"-WRITETIMEOUT ")
 
@@ -214,7 +214,7 @@ def test_a_leader_that_is_catching_up_asks_first_and_so_does_all(node: Leased) -
     cases = [(b"k", Level.LOCAL_QUORUM, 0), (b"behind", Level.LOCAL_QUORUM, 0), (b"k", Level.ALL, 0)]
     asked = []
     for key, level, flags in [*cases, (b"k", Level.LOCAL_QUORUM, ASK)]:
-        node.frontend.serve_forward(7, level, 2, 0, request("GET", key), flags=flags)
+        node.frontend.batches.serve_forward(7, level, 2, 0, request("GET", key), flags=flags)
         node.tick()
         asked.append(bool(node.asked))
         if node.asked:
@@ -225,7 +225,7 @@ def test_a_leader_that_is_catching_up_asks_first_and_so_does_all(node: Leased) -
 
 def test_a_leaderless_command_runs_at_a_follower_after_a_quorum_read(node: Leased) -> None:
     node.follow(1)
-    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("EXISTS", "k"), flags=LEADERLESS)
+    node.frontend.batches.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("EXISTS", "k"), flags=LEADERLESS)
     node.tick(lambda: node.asked)
     node.answer_all()
     node.tick(lambda: node.served)
@@ -233,11 +233,11 @@ def test_a_leaderless_command_runs_at_a_follower_after_a_quorum_read(node: Lease
 
 
 def test_commands_are_relayed_once(node: Leased) -> None:
-    node.frontend.set_leaders(True, (0, 0, 0, 0), {}, {2: ALL})
+    node.frontend.cluster.set_leaders(True, (0, 0, 0, 0), {}, {2: ALL})
     with node.host.connect() as peer:
         peer.send(request("GET", "k"))
         node.tick(lambda: node.sent)
-        node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("GET", "k"), flags=RELAY)
+        node.frontend.batches.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("GET", "k"), flags=RELAY)
         node.tick(lambda: len(node.sent) == 2)
     assert [(batch.member, batch.flags) for batch in node.sent] == [(2, RELAY), (2, 0)]
 
@@ -245,8 +245,8 @@ def test_commands_are_relayed_once(node: Leased) -> None:
 @pytest.mark.slow
 def test_without_a_majority_commands_are_refused_with_the_numbers(node: Leased) -> None:
     node.lead()
-    node.frontend.set_members(0b001, [HELD, 0, 0])
-    node.frontend.set_reachable(0)
+    node.frontend.cluster.set_members(0b001, [HELD, 0, 0])
+    node.frontend.cluster.set_reachable(0)
     with node.host.connect() as peer:
         peer.send(request("SET", "k", "v"))
         node.tick(lambda: node.frontend.expire() or not silent(peer))
@@ -307,8 +307,8 @@ def test_any_read_requests_the_commit_of_a_background_write(tmp_path: Path) -> N
 def test_no_command_skips_its_quorum_read_when_the_question_is_full(node: Leased) -> None:
     node.lead(catching_up=ALL)
     large = b"".join(request("GET", b"%d" % number + bytes(60_000)) for number in range(5))
-    node.frontend.serve_forward(1, Level.LOCAL_QUORUM, 2, 0, large)
-    node.frontend.serve_forward(2, Level.LOCAL_QUORUM, 2, 0, request("SET", "lock", "me", "NX"))
+    node.frontend.batches.serve_forward(1, Level.LOCAL_QUORUM, 2, 0, large)
+    node.frontend.batches.serve_forward(2, Level.LOCAL_QUORUM, 2, 0, request("SET", "lock", "me", "NX"))
     node.tick(lambda: node.asked)
     assert b"lock" not in node.host.store
     assert any(b"lock" in question for _, _, parts in node.asked for _, _, question in parts)
@@ -316,7 +316,7 @@ def test_no_command_skips_its_quorum_read_when_the_question_is_full(node: Leased
 
 def test_a_closed_batch_hands_out_no_unconfirmed_reply(node: Leased) -> None:
     node.lead()
-    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("GET", "other") + request("SET", "k", "v"))
+    node.frontend.batches.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("GET", "other") + request("SET", "k", "v"))
     node.tick(lambda: node.count("clients_held"))
     node.frontend.close_all()
     node.frontend.expire()
@@ -329,7 +329,7 @@ def test_gathered_writes_go_out_with_the_answer_before_them_and_reads_at_once(no
         for waiting, peer in enumerate((first, second, third), 1):
             peer.send(request("INCR", "n"))
             node.tick(lambda waiting=waiting: node.count("forwards_waiting") == waiting)
-        node.frontend.forwarded(node.sent[0].number, b":1\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b":1\r\n")
         assert sum(batch.count for batch in node.sent) == 3
         first.send(request("GET", "n"))
         node.tick(lambda: node.count("forwards_waiting") == 3)
@@ -355,17 +355,17 @@ def test_a_former_leader_forwards_a_request_id_only_after_its_log(node: Leased) 
 @pytest.mark.parametrize("refusal", [b"UNAVAILABLE", b"READTIMEOUT", b"LOADING", b"OVERLOADED"])
 def test_a_request_id_that_was_lost_with_the_leader_is_repeated_at_all(node: Leased, refusal: bytes) -> None:
     node.follow(1)
-    node.frontend.set_members(0b111, [HELD] * 3)
+    node.frontend.cluster.set_members(0b111, [HELD] * 3)
     with node.host.connect() as peer:
         peer.send(ONCE)
         node.tick(lambda: node.sent)
-        node.frontend.forward_lost(node.sent.pop().number, sent=True)
+        node.frontend.batches.forward_lost(node.sent.pop().number, sent=True)
         node.follow(2)
-        node.frontend.forwarded(node.sent.pop().number, b"-%s nothing was done\r\n" % refusal)
+        node.frontend.batches.forwarded(node.sent.pop().number, b"-%s nothing was done\r\n" % refusal)
         assert silent(peer)
         eventually(lambda: node.frontend.expire() or node.sent)
         assert (node.sent[0].member, node.sent[0].level, node.sent[0].text) == (2, Level.ALL, ONCE)
-        node.frontend.forwarded(node.sent[0].number, b":1\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b":1\r\n")
         assert peer.reply() == b":1\r\n"
 
 

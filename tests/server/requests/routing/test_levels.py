@@ -33,7 +33,7 @@ class Region(Leveled):
         self.acknowledge(0)
 
     def acknowledge(self, quorum: int, everyone: int = 0, *, alive: int = 3, recovering: bool = False) -> None:
-        self.host.frontend.set_members((1 << alive) - 1, [HELD, quorum, everyone], recovering=recovering)
+        self.host.frontend.cluster.set_members((1 << alive) - 1, [HELD, quorum, everyone], recovering=recovering)
 
     def answer(self, received: int = 2) -> None:
         """Answer the oldest question."""
@@ -506,7 +506,7 @@ def test_replies_are_those_of_a_single_node(
         with ticking(tmp_path_factory.mktemp("store")) as host, host.connect() as peer:
             region = Region(host)
             if alone:
-                host.frontend.set_members(1, [HELD])
+                host.frontend.cluster.set_members(1, [HELD])
             left = data
             while region.count("commands_processed") < len(commands) or host.frontend.waiting:
                 size = choice.randrange(1, len(left) + 1) if left else 0

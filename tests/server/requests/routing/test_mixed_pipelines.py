@@ -35,7 +35,7 @@ class Mixed(Node):
 
     def acknowledge(self) -> None:
         """All members have acknowledged all."""
-        self.frontend.set_members(0b111, [(1 << 64) - 1] * 3)
+        self.frontend.cluster.set_members(0b111, [(1 << 64) - 1] * 3)
 
     def answer(self) -> None:
         """Answer what was asked."""
@@ -78,7 +78,7 @@ def test_commands_of_all_keys_are_under_way_at_once(node: Mixed) -> None:
         assert all(key in node.host.store for key in keys[::3])
         assert peer.arrived() == [b":1\r\n"]
         for batch in node.sent:
-            node.frontend.forwarded(batch.number, b":%d\r\n" % (batch.member + 10) * batch.count)
+            node.frontend.batches.forwarded(batch.number, b":%d\r\n" % (batch.member + 10) * batch.count)
         assert take(node, peer, 239) == [b":11\r\n", b":12\r\n"] + [b":1\r\n", b":11\r\n", b":12\r\n"] * 79
 
 
@@ -92,7 +92,7 @@ def test_other_replicas_are_asked_while_other_keys_are_under_way(tmp_path: Path)
         assert len(node.sent) == 2
         assert len(node.asked) == 1
         for batch in node.sent:
-            node.frontend.forwarded(batch.number, b"+OK\r\n" * batch.count)
+            node.frontend.batches.forwarded(batch.number, b"+OK\r\n" * batch.count)
         assert silent(peer)
         node.answer()
         node.tick(lambda: node.count("clients_held"))
@@ -113,7 +113,7 @@ def test_a_long_pipeline_takes_few_round_trips(node: Mixed) -> None:
             nonlocal answered
             for batch in node.sent[answered:]:
                 answered += 1
-                node.frontend.forwarded(batch.number, b"$-1\r\n" * batch.count)
+                node.frontend.batches.forwarded(batch.number, b"$-1\r\n" * batch.count)
             received.extend(peer.arrived())
             return len(received) == len(keys)
 
@@ -141,7 +141,7 @@ def test_what_is_about_several_partitions_or_no_key_waits_for_what_is_before_it(
             [batch] = node.sent
             node.sent.clear()
             assert batch.text == texts
-            node.frontend.forwarded(batch.number, replies)
+            node.frontend.batches.forwarded(batch.number, replies)
         assert take(node, peer, 6) == [
             b"$1\r\na\r\n", b"+OK\r\n", b":2\r\n", b"$-1\r\n", b"*2\r\n$1\r\nx\r\n$-1\r\n", b"+PONG\r\n",
         ]  # fmt: skip
@@ -153,10 +153,10 @@ def test_replies_in_front_of_one_that_is_long_in_coming_are_sent(node: Mixed) ->
         peer.send(request("GET", first) + request("GET", second))
         node.tick(lambda: len(node.sent) == 2)
         by_member = {batch.member: batch for batch in node.sent}
-        node.frontend.forwarded(by_member[1].number, b":1\r\n")
+        node.frontend.batches.forwarded(by_member[1].number, b":1\r\n")
         node.frontend.expire()
         assert peer.reply() == b":1\r\n"
-        node.frontend.forwarded(by_member[2].number, b":2\r\n")
+        node.frontend.batches.forwarded(by_member[2].number, b":2\r\n")
         assert peer.reply() == b":2\r\n"
 
 
@@ -171,7 +171,7 @@ def test_large_replies_make_shorter_runs(node: Mixed) -> None:
         def answer() -> bool:
             for batch in node.sent:
                 counts.append(batch.count)
-                node.frontend.forwarded(batch.number, large * batch.count)
+                node.frontend.batches.forwarded(batch.number, large * batch.count)
             node.sent.clear()
             received.extend(peer.arrived())
             return len(received) == 520
@@ -188,11 +188,11 @@ def test_replies_that_wait_count_as_memory(node: Mixed) -> None:
         peer.send(request("GET", first) + request("GET", second))
         node.tick(lambda: len(node.sent) == 2)
         by_member = {batch.member: batch for batch in node.sent}
-        node.frontend.forwarded(by_member[2].number, b"$%d\r\n%s\r\n" % (1 << 20, b"v" * (1 << 20)))
+        node.frontend.batches.forwarded(by_member[2].number, b"$%d\r\n%s\r\n" % (1 << 20, b"v" * (1 << 20)))
         assert node.count("buffer_bytes") >= 1 << 20
         peer.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     node.tick(lambda: node.count("connected_clients") == 0)
-    node.frontend.forwarded(by_member[1].number, b"$-1\r\n")
+    node.frontend.batches.forwarded(by_member[1].number, b"$-1\r\n")
     assert node.count("buffer_bytes") == 0
 
 
@@ -207,14 +207,14 @@ def test_what_nobody_serves_is_tried_until_its_time_is_over(node: Mixed) -> None
             node.frontend.expire()
             batches, node.sent = node.sent, []
             for batch in batches:
-                node.frontend.forwarded(batch.number, b"", refused="not mine")
+                node.frontend.batches.forwarded(batch.number, b"", refused="not mine")
             return len(batches)
 
         for _ in range(50):
             eventually(refuse)
         assert silent(peer)
         eventually(lambda: (node.frontend.expire(), node.sent)[1])
-        node.frontend.forwarded(node.sent[0].number, b"+OK\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"+OK\r\n")
         assert peer.reply() == b"+OK\r\n"
         peer.send(request("EW.DEADLINE", 60) + request("SET", key, "v"))
         node.sent.clear()
@@ -232,20 +232,20 @@ def test_what_is_under_way_knows_members_by_their_new_numbers(node: Mixed) -> No
         [batch] = node.sent
         assert batch.member == 1
         # Who was 1 is 2 now, and still there: nothing is sent again.
-        node.frontend.set_reachable(0b110)
+        node.frontend.cluster.set_reachable(0b110)
         node.route(OWN, [[0, 1] if p in OWN else [1, 2, 3] for p in range(PARTITIONS)], [0, 2, 3])
-        node.frontend.set_reachable(0b1110)
+        node.frontend.cluster.set_reachable(0b1110)
         assert len(node.sent) == 1
         # It can't be reached any more: what was read there is read elsewhere.
-        node.frontend.set_reachable(0b1010)
+        node.frontend.cluster.set_reachable(0b1010)
         assert [(each.member, each.text) for each in node.sent[1:]] == [(1, request("GET", reads))]
         # It is no member any more, and refuses the rest, which doesn't go to who has its number.
         node.route(OWN, [[0, 1] if p in OWN else [1, 2] for p in range(PARTITIONS)], [0, 1, -1, 2])
-        node.frontend.set_reachable(0b110)
-        node.frontend.forwarded(batch.number, b"$-1\r\n", refused="not mine")
+        node.frontend.cluster.set_reachable(0b110)
+        node.frontend.batches.forwarded(batch.number, b"$-1\r\n", refused="not mine")
         assert node.sent[-1].text == request("SET", writes, "v")
-        node.frontend.forwarded(node.sent[-1].number, b"+OK\r\n")
-        node.frontend.forwarded(node.sent[1].number, b":1\r\n")
+        node.frontend.batches.forwarded(node.sent[-1].number, b"+OK\r\n")
+        node.frontend.batches.forwarded(node.sent[1].number, b":1\r\n")
         assert [peer.reply(), peer.reply()] == [b":1\r\n", b"+OK\r\n"]
 
 
@@ -254,10 +254,10 @@ def test_a_read_stays_with_the_writes_of_its_key_that_may_be_run(node: Mixed) ->
     with node.host.connect() as peer:
         peer.send(request("SET", key, "v") + request("GET", key) + request("GET", other))
         node.tick(lambda: node.sent)
-        node.frontend.set_reachable(0b100)
+        node.frontend.cluster.set_reachable(0b100)
         assert [batch.text for batch in node.sent[1:]] == [request("GET", other)]
-        node.frontend.forwarded(node.sent[1].number, b"$-1\r\n")
-        node.frontend.forwarded(node.sent[0].number, b"+OK\r\n$1\r\nv\r\n$1\r\nx\r\n")
+        node.frontend.batches.forwarded(node.sent[1].number, b"$-1\r\n")
+        node.frontend.batches.forwarded(node.sent[0].number, b"+OK\r\n$1\r\nv\r\n$1\r\nx\r\n")
         assert [peer.reply() for _ in range(3)] == [b"+OK\r\n", b"$1\r\nv\r\n", b"$-1\r\n"]
 
 
@@ -273,14 +273,16 @@ class Targets:
         commands = batch.text.split(b"*2\r\n")[1:]
         taken = self.rng.randint(0, len(commands)) if self.rng.random() < 0.5 else len(commands)
         if taken == 0 and self.rng.random() < 0.3:
-            self.node.frontend.forward_lost(batch.number, sent=False)
+            self.node.frontend.batches.forward_lost(batch.number, sent=False)
             return
         replies = []
         for command in commands[:taken]:
             key = command.split(b"\r\n")[3]
             self.counts[key] = self.counts.get(key, 0) + 1
             replies.append(b":%d\r\n" % self.counts[key])
-        self.node.frontend.forwarded(batch.number, b"".join(replies), refused="" if taken == len(commands) else "moved")
+        self.node.frontend.batches.forwarded(
+            batch.number, b"".join(replies), refused="" if taken == len(commands) else "moved"
+        )
 
     def step(self) -> None:
         """One thing happens: a batch is served, or the ring changes."""

@@ -56,7 +56,7 @@ def connect(node):
 
 
 def serve(node, text, flags):
-    node.frontend.serve_forward(1, Level.ONE, 2, 0, text, flags=flags)
+    node.frontend.batches.serve_forward(1, Level.ONE, 2, 0, text, flags=flags)
     node.tick(lambda: node.served and not node.served[-1][2])
     return split_replies(b"".join(each[1] for each in node.served)), node.served[-1][3]
 
@@ -89,7 +89,7 @@ def test_an_unbounded_batch_gets_all_replies(target):
 
 @pytest.mark.parametrize("command", [GET, request("EVAL", "return redis.call('GET', KEYS[1])", 1, "page")])
 def test_a_congested_link_gets_no_large_reply_that_can_be_repeated(target, command):
-    target.host.frontend.serve_forward(2, Level.ONE, 2, 0, command)  # stores the script
+    target.host.frontend.batches.serve_forward(2, Level.ONE, 2, 0, command)  # stores the script
     target.tick(lambda: target.served)
     target.served.clear()
     assert serve(target, request("INCR", "n") + command + GET, BOUNDED | CONGESTED) == ([b":1\r\n"], REPLY_WITHHELD)
@@ -130,16 +130,16 @@ def test_the_other_clients_of_a_batch_go_on_while_one_does_not_read(node, connec
         set_monotonic_ns(0)
     [first] = node.sent
     assert first.text == GET * 20 + request("INCR", "n")
-    node.frontend.forwarded(first.number, LARGE * 6, refused=REPLIES_FULL)
+    node.frontend.batches.forwarded(first.number, LARGE * 6, refused=REPLIES_FULL)
     node.tick()
     [_, second] = node.sent
     assert (second.text, second.member, second.flags) == (request("INCR", "n"), first.member, 0)
-    node.frontend.forwarded(second.number, b":1\r\n")
+    node.frontend.batches.forwarded(second.number, b":1\r\n")
     assert other.reply() == b":1\r\n"
 
     assert read(node, frozen, 6 * len(LARGE)) == LARGE * 6
     assert (node.sent[-1].text, node.sent[-1].flags) == (GET * 14, PACED)
-    node.frontend.forwarded(node.sent[-1].number, b":0\r\n" * 14)
+    node.frontend.batches.forwarded(node.sent[-1].number, b":0\r\n" * 14)
     assert read(node, frozen, 14 * 4) == b":0\r\n" * 14
     assert (node.count("forwards_waiting"), node.count("forwards_paced"), node.count("forwards_refused")) == (0, 1, 0)
 
@@ -158,14 +158,14 @@ def test_a_rerouted_batch_does_not_wait_for_a_reply_that_is_its_own(node, connec
     node.tick(lambda: len(node.sent) == 2)
     # Both targets refuse, that of the later commands first, and one node takes over.
     for batch in sorted(node.sent, key=lambda batch: -batch.count):
-        node.frontend.forwarded(batch.number, b"", refused="moved")
+        node.frontend.batches.forwarded(batch.number, b"", refused="moved")
     node.route(set(), [[1]] * PARTITIONS)
     node.tick(lambda: len(node.sent) == 3)
     assert node.sent[-1].text == second * 7 + first
-    node.frontend.forwarded(node.sent[-1].number, LARGE * 6, refused=REPLIES_FULL)
+    node.frontend.batches.forwarded(node.sent[-1].number, LARGE * 6, refused=REPLIES_FULL)
     node.tick()
     assert node.sent[-1].text == second + first
-    node.frontend.forwarded(node.sent[-1].number, b":2\r\n:1\r\n")
+    node.frontend.batches.forwarded(node.sent[-1].number, b":2\r\n:1\r\n")
     assert read(node, peer, 8 + 6 * len(LARGE)) == b":1\r\n" + LARGE * 6 + b":2\r\n"
 
 
@@ -177,7 +177,7 @@ def withhold_all(node):
         if batch.flags & PACED:
             paced.append(batch)
         else:
-            node.frontend.forwarded(batch.number, b"", refused=REPLY_WITHHELD)
+            node.frontend.batches.forwarded(batch.number, b"", refused=REPLY_WITHHELD)
     return paced
 
 
@@ -190,14 +190,14 @@ def test_few_paced_batches_are_in_flight_and_short_pipelines_go_first(node, conn
     connect(GET)
     node.tick(lambda: node.sent)
     assert withhold_all(node) == []
-    node.frontend.forwarded(paced[0].number, b":0\r\n" * 20)
+    node.frontend.batches.forwarded(paced[0].number, b":0\r\n" * 20)
     assert [batch.count for batch in node.sent] == [1]
 
 
 def test_waiting_commands_end_with_their_client(node, connect):
     frozen = connect(GET * 20)
     node.tick(lambda: node.sent)
-    node.frontend.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
+    node.frontend.batches.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
     frozen.sock.close()
     node.tick(lambda: node.count("forwards_waiting") == 0)
     assert (node.sent, node.count("buffer_bytes")) == ([], 0)
@@ -213,7 +213,7 @@ def test_only_a_clients_own_deadline_runs_while_it_does_not_read(node, connect, 
         assert read(node, frozen, 5) == b"+OK\r\n"
     frozen.send(GET * 7)
     node.tick(lambda: node.sent)
-    node.frontend.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
+    node.frontend.batches.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
     connect(request("GET", "clock"))
     node.tick(lambda: node.count("forwards_expired") == 1 + own_deadline)
     rest = read(node, frozen, 6 * len(LARGE) + own_deadline).removeprefix(LARGE * 6)
@@ -227,7 +227,7 @@ def test_replies_of_one_shard_do_not_pile_up_behind_another(node, connect):
     peer = connect(request("GET", there) + request("GET", here) * 20)
     node.tick(lambda: node.count("forwards_paced"))
     assert node.count("buffer_bytes") < 2 * MIB
-    node.frontend.forwarded(node.sent[0].number, b":0\r\n")
+    node.frontend.batches.forwarded(node.sent[0].number, b":0\r\n")
     assert read(node, peer, 4 + 20 * len(LARGE)) == b":0\r\n" + LARGE * 20
 
 
@@ -237,7 +237,7 @@ def test_a_client_that_only_sends_is_told_that_its_pipeline_is_too_long(tmp_path
         node = Node(host)
         peer.send(GET * 7)
         node.tick(lambda: node.sent)
-        node.frontend.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
+        node.frontend.batches.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
         peer.sock.setblocking(False)
 
         def is_refused():

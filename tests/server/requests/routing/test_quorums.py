@@ -58,15 +58,17 @@ class FakeRing(Leveled):
             places[partition] = place
         served = [p for p in range(PARTITIONS) if places[p][0] & 1] if serving is None else serving
         bitmap = sum(1 << p for p in served).to_bytes(PARTITIONS // 8, "little")
-        self.host.frontend.set_ring(self.epoch, BITS, bitmap, *(list(masks) for masks in zip(*places, strict=True)))
-        self.host.frontend.set_routes([[m for m in range(MEMBERS) if place[0] >> m & 1] for place in places])
+        self.host.frontend.cluster.set_ring(
+            self.epoch, BITS, bitmap, *(list(masks) for masks in zip(*places, strict=True))
+        )
+        self.host.frontend.cluster.set_routes([[m for m in range(MEMBERS) if place[0] >> m & 1] for place in places])
         self.acknowledge({})
 
     def acknowledge(self, acked: dict[int, int], *, alive: int = 0b11111) -> None:
         """Let members hold this node's updates up to these timestamps."""
         for member, timestamp in acked.items():
             self.acked[member] = timestamp
-        self.host.frontend.set_members(alive, self.acked)
+        self.host.frontend.cluster.set_members(alive, self.acked)
 
 
 @pytest.fixture
@@ -286,8 +288,8 @@ def test_writes_that_are_held_follow_the_ring(ring: FakeRing) -> None:
 def test_a_write_of_a_region_that_was_not_sharded_waits_for_every_partition(tmp_path: Path) -> None:
     with ticking(tmp_path) as host, host.connect() as peer:
         ring = FakeRing(host)
-        host.frontend.set_ring(5, BITS, b"\xff\xff", *([mask] * PARTITIONS for mask in (0b111, 0b111, 0)))
-        host.frontend.set_members(0b111, [HELD, 0, 0])
+        host.frontend.cluster.set_ring(5, BITS, b"\xff\xff", *([mask] * PARTITIONS for mask in (0b111, 0b111, 0)))
+        host.frontend.cluster.set_members(0b111, [HELD, 0, 0])
         assert not host.frontend.quorums.sharded
         peer.send(request("SET", A, "v"))
         ring.tick(lambda: ring.asked)
@@ -338,10 +340,10 @@ def test_rings_that_do_not_fit_are_refused(ring: FakeRing) -> None:
         (9, 13, b"\0\0", masks, masks, masks),
     ):
         with pytest.raises(ValueError, match=r"^a ring "):
-            ring.host.frontend.set_ring(*arguments)
+            ring.host.frontend.cluster.set_ring(*arguments)
     for members in (0, 65):
         with pytest.raises(ValueError, match="1 to 64 data nodes"):
-            ring.host.frontend.set_members(1, [HELD] * members)
+            ring.host.frontend.cluster.set_members(1, [HELD] * members)
     assert ring.host.frontend.quorums.epoch == ring.epoch
 
 
@@ -371,8 +373,8 @@ def test_replies_are_those_of_a_single_node_whatever_the_ring_does(
         with ticking(tmp_path_factory.mktemp("store")) as host, host.connect() as peer:
             ring = FakeRing(host)
             if alone:
-                host.frontend.set_ring(99, 0, b"\1", [1], [1], [0])
-                host.frontend.set_members(1, [HELD])
+                host.frontend.cluster.set_ring(99, 0, b"\1", [1], [1], [0])
+                host.frontend.cluster.set_members(1, [HELD])
             left = data
             while ring.count("commands_processed") < len(commands) or host.frontend.waiting:
                 size = choice.randrange(1, len(left) + 1) if left else 0

@@ -18,7 +18,7 @@ def node(tmp_path):
     with ticking(tmp_path, records=True) as host:
         node = Leased(host)
         node.log = host.reply_log
-        node.frontend.set_tenures({0: (10, 50), 1: (11, 100), 2: (12, 200)})
+        node.frontend.cluster.set_tenures({0: (10, 50), 1: (11, 100), 2: (12, 200)})
         yield node
 
 
@@ -35,24 +35,24 @@ def test_the_client_gets_the_recovered_replies_and_the_rest_runs_at_the_successo
         batch = forwarded(node, peer)
         assert (batch.tenure, batch.flags) == (100, RECORD_READS)
         if failure == "crash":
-            node.frontend.forward_lost(batch.number, sent=True)
+            node.frontend.batches.forward_lost(batch.number, sent=True)
         else:
-            node.frontend.forwarded(batch.number, b"$-1\r\n" + DEPOSED, refused="not the leader")
-        assert [each[:3] for each in node.frontend.unanswered()] == [(batch.number, 11, 100)]
+            node.frontend.batches.forwarded(batch.number, b"$-1\r\n" + DEPOSED, refused="not the leader")
+        assert [each[:3] for each in node.frontend.batches.unanswered()] == [(batch.number, 11, 100)]
         node.follow(2)
         node.tick()
         assert not node.sent
-        node.frontend.resolve(batch.number, {0: b"$-1\r\n", 1: b":1\r\n"}, complete=True)
+        node.frontend.batches.resolve(batch.number, {0: b"$-1\r\n", 1: b":1\r\n"}, complete=True)
         [again] = node.sent
         assert (again.member, again.tenure, again.text) == (2, 200, request("INCRBY", "n", "2"))
-        node.frontend.forwarded(again.number, b":3\r\n")
+        node.frontend.batches.forwarded(again.number, b":3\r\n")
         assert [peer.reply() for _ in range(3)] == [b"$-1\r\n", b":1\r\n", b":3\r\n"]
 
 
 @pytest.mark.parametrize(("replies", "complete"), [({}, False), ({1: b":1"}, True)])
 def test_a_write_with_an_unknown_outcome_is_not_sent_again(node, replies, complete):
     with node.host.connect() as peer:
-        node.frontend.resolve(forwarded(node, peer).number, replies, complete=complete)
+        node.frontend.batches.resolve(forwarded(node, peer).number, replies, complete=complete)
         assert [peer.reply().split()[0] for _ in range(3)] == [b"-READTIMEOUT", b"-WRITETIMEOUT", b"-WRITETIMEOUT"]
         assert not node.sent
 
@@ -60,7 +60,7 @@ def test_a_write_with_an_unknown_outcome_is_not_sent_again(node, replies, comple
 @pytest.mark.parametrize("complete", [False, True])
 def test_a_read_without_a_record_is_not_repeated_after_its_clients_later_write(node, complete):
     with node.host.connect() as peer:
-        node.frontend.resolve(forwarded(node, peer).number, {1: b":1\r\n", 2: b":3\r\n"}, complete=complete)
+        node.frontend.batches.resolve(forwarded(node, peer).number, {1: b":1\r\n", 2: b":3\r\n"}, complete=complete)
         assert not node.sent
         assert [peer.reply().split()[0] for _ in range(3)] == [b"-READTIMEOUT", b":1", b":3"]
 
@@ -73,20 +73,20 @@ def test_an_unanswered_command_names_the_partitions_of_all_its_keys(node, keys):
     with node.host.connect() as peer:
         peer.send(request("DEL", *keys))
         node.tick(lambda: node.sent)
-        [(*_, commands)] = node.frontend.unanswered()
+        [(*_, commands)] = node.frontend.batches.unanswered()
         assert commands == [(0, sum(1 << each for each in partitions), True)]
 
 
 def test_a_pipeline_without_an_effect_is_repeated_whole(node):
     with node.host.connect() as peer:
-        node.frontend.resolve(forwarded(node, peer).number, {}, complete=True)
+        node.frontend.batches.resolve(forwarded(node, peer).number, {}, complete=True)
         assert [each.text for each in node.sent] == [PIPELINE]
 
 
 @pytest.mark.parametrize(("flags", "reads"), [(0, []), (RECORD_READS, [(1, b"$-1\r\n")])])
 def test_the_leader_records_replies_by_their_place_in_the_batch(node, flags, reads):
     node.lead()
-    node.frontend.serve_forward(1, 2, 2, 0, request("NOSUCH") + PIPELINE, flags=flags, request_id=7, tenure=50)
+    node.frontend.batches.serve_forward(1, 2, 2, 0, request("NOSUCH") + PIPELINE, flags=flags, request_id=7, tenure=50)
     node.tick(lambda: node.count("clients_held"))
     *_, records = node.log.find(0.0, node.host.store.origin, [7])
     assert [(index, reply) for _, index, _, reply in records] == [*reads, (2, b":1\r\n"), (3, b":3\r\n")]
@@ -94,7 +94,7 @@ def test_the_leader_records_replies_by_their_place_in_the_batch(node, flags, rea
 
 def test_a_batch_for_an_earlier_tenure_is_refused(node):
     node.lead()
-    node.frontend.serve_forward(1, 2, 2, 0, PIPELINE, request_id=7, tenure=49)
+    node.frontend.batches.serve_forward(1, 2, 2, 0, PIPELINE, request_id=7, tenure=49)
     node.tick(lambda: node.served)
     [(_, replies, _, refused, _)] = node.served
     assert refused
@@ -106,7 +106,7 @@ def test_a_batch_for_an_earlier_tenure_is_refused(node):
 def test_a_recorded_write_is_refused_instead_of_waiting_for_its_home(node, home):
     node.lead()
     node.frontend.set_homes({b"n": home})
-    node.frontend.serve_forward(1, 2, 2, 0, PIPELINE + request("INCR", "global"), request_id=7, tenure=50)
+    node.frontend.batches.serve_forward(1, 2, 2, 0, PIPELINE + request("INCR", "global"), request_id=7, tenure=50)
     node.acknowledge()
     node.tick(lambda: node.served)
     assert [each[1:4] for each in node.served] == [(b"$-1\r\n", False, WOULD_DEFER)]
@@ -116,13 +116,13 @@ def test_a_recorded_write_is_refused_instead_of_waiting_for_its_home(node, home)
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_write_that_the_leader_defers_is_sent_once_more_without_recovery(node, crashes):
     with node.host.connect() as peer:
-        node.frontend.forwarded(forwarded(node, peer).number, b"$-1\r\n", refused=WOULD_DEFER)
+        node.frontend.batches.forwarded(forwarded(node, peer).number, b"$-1\r\n", refused=WOULD_DEFER)
         again = node.sent.pop()
         assert (again.member, again.tenure, again.text) == (1, 0, PIPELINE.removeprefix(request("GET", "n")))
         if crashes:
-            node.frontend.forward_lost(again.number, sent=True)
+            node.frontend.batches.forward_lost(again.number, sent=True)
         else:
-            node.frontend.forwarded(again.number, b":1\r\n:3\r\n")
+            node.frontend.batches.forwarded(again.number, b":1\r\n:3\r\n")
         expected = [b"-WRITETIMEOUT"] * 2 if crashes else [b":1", b":3"]
         assert [peer.reply().split()[0] for _ in range(3)] == [b"$-1", *expected]
         assert not node.sent
@@ -132,9 +132,9 @@ def test_a_write_that_the_leader_defers_is_sent_once_more_without_recovery(node,
 @pytest.mark.parametrize("before", [b"", request("SET", "k", "a")])
 def test_a_compare_and_set_is_left_to_python_at_a_node_without_the_key(node, before):
     others, deferred = [0b110] * PARTITIONS, []
-    node.frontend.set_ring(2, BITS, bytes(2), others, others, [0] * PARTITIONS)
+    node.frontend.cluster.set_ring(2, BITS, bytes(2), others, others, [0] * PARTITIONS)
     node.acknowledge()
-    node.frontend.set_routes([[1, 2]] * PARTITIONS)
+    node.frontend.cluster.set_routes([[1, 2]] * PARTITIONS)
     node.follow(1)
     node.host.deferred = lambda _client, words, _level: deferred.append(words)
     with node.host.connect() as peer:
@@ -143,7 +143,7 @@ def test_a_compare_and_set_is_left_to_python_at_a_node_without_the_key(node, bef
             node.tick(lambda: node.sent)
             batch = node.sent.pop()
             assert (batch.text, deferred) == (before, [])
-            node.frontend.forwarded(batch.number, b"+OK\r\n")
+            node.frontend.batches.forwarded(batch.number, b"+OK\r\n")
         node.tick(lambda: deferred or node.sent)
         assert (deferred, node.sent) == ([[b"SET", b"k", b"b", b"IFEQ", b"a"]], [])
 
@@ -156,7 +156,7 @@ def test_a_write_at_one_waits_for_a_quorum_only_behind_an_uncommitted_write_of_i
         peer.send(request("INCR", "n"))
         node.tick(lambda: node.count("clients_held"))
         for token, key in enumerate(("n", "other"), 1):
-            node.frontend.serve_forward(token, 1, 2, 0, request("INCR", key))
+            node.frontend.batches.serve_forward(token, 1, 2, 0, request("INCR", key))
         node.tick(lambda: node.served)
         assert [each[:2] for each in node.served] == [(2, b":1\r\n")]
         assert [store.why(key)["context"][store.origin] & 1 for key in (b"n", b"other")] == [1, 0]

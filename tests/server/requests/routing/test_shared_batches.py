@@ -25,9 +25,9 @@ class Region:
         self.follower, self.leader = (
             Leased(stack.enter_context(ticking(path / name, records=True))) for name in ("follower", "leader")
         )
-        self.follower.frontend.set_tenures({1: (11, 100)})
+        self.follower.frontend.cluster.set_tenures({1: (11, 100)})
         self.follower.follow(1)
-        self.leader.frontend.set_tenures({0: (11, 100)})
+        self.leader.frontend.cluster.set_tenures({0: (11, 100)})
         self.leader.lead()
         self.deferred, self.carried = [], []
         self.leader.host.deferred = lambda client, *_: self.deferred.append(client.id)
@@ -57,7 +57,7 @@ class Region:
         set_monotonic_ns(get_monotonic_ns() + 25_000_000)
         while self.follower.sent:
             self.carried.append(batch := self.follower.sent.pop(0))
-            self.leader.frontend.serve_forward(
+            self.leader.frontend.batches.serve_forward(
                 batch.number, batch.level, batch.protocol, batch.timeout_ns, batch.text, flags=batch.flags | BOUNDED,
                 request_id=batch.tenure and batch.number, tenure=batch.tenure, clients=batch.clients * self.splits,
             )  # fmt: skip
@@ -68,8 +68,8 @@ class Region:
             number, replies, more, refused, _ = self.leader.served.pop(0)
             # A link may divide an answer anywhere.
             for at in range(len(replies)):
-                self.follower.frontend.forwarded(number, replies[at : at + 1], more=True)
-            self.follower.frontend.forwarded(number, b"", more=more, refused=refused)
+                self.follower.frontend.batches.forwarded(number, replies[at : at + 1], more=True)
+            self.follower.frontend.batches.forwarded(number, b"", more=more, refused=refused)
         self.follower.tick()
 
     def until(self, condition):
@@ -112,7 +112,7 @@ def waits_for_quorum(region):
 
 def waits_for_leader(region):
     others = ALL & ~region.partition(b"slow")
-    region.leader.frontend.set_leaders(True, (others, others, others, 0), {}, {})
+    region.leader.frontend.cluster.set_leaders(True, (others, others, others, 0), {}, {})
     return region.leader.lead
 
 
@@ -172,8 +172,8 @@ def test_the_replies_of_a_split_batch_are_recovered_after_the_leader_fails(regio
     *_, records = region.leader.host.reply_log.find(0.0, region.leader.host.store.origin, [batch.number])
     recorded = {index: reply for _, index, _, reply in records}
     assert recorded == {1: b":1\r\n", 2: b":3\r\n"}
-    region.follower.frontend.forward_lost(batch.number, sent=True)
-    region.follower.frontend.resolve(batch.number, recorded, complete=True)
+    region.follower.frontend.batches.forward_lost(batch.number, sent=True)
+    region.follower.frontend.batches.resolve(batch.number, recorded, complete=True)
     assert [other.reply(), other.reply()] == [b":1\r\n", b":3\r\n"]
     region.follower.tick(lambda: region.follower.sent)
     assert [each.text for each in region.follower.sent] == [request("INCR", "slow")]
@@ -184,14 +184,14 @@ def test_a_relay_keeps_the_clients_of_a_batch_apart(region):
     waits_for_quorum(region)
     first, second = request("INCR", "slow"), request("INCR", "a")
     clients = struct.pack("<4I", 1, len(first), 2, len(first + second))
-    region.follower.frontend.serve_forward(9, 2, 2, 0, first + second, flags=RELAY, clients=clients)
+    region.follower.frontend.batches.serve_forward(9, 2, 2, 0, first + second, flags=RELAY, clients=clients)
     region.until(lambda: region.follower.served)
     assert [each[:3] for each in region.follower.served] == [(9, b"@\1\0\0\0\0:1\r\n", True)]
 
 
 @pytest.mark.parametrize("clients", [b"\1", struct.pack("<4I", 2, 5, 1, 9), struct.pack("<2I", 1, 1 << 30)])
 def test_a_batch_with_a_malformed_list_of_clients_runs_as_one(region, clients):
-    region.leader.frontend.serve_forward(9, 2, 2, 0, request("GET", "a") * 2, clients=clients)
+    region.leader.frontend.batches.serve_forward(9, 2, 2, 0, request("GET", "a") * 2, clients=clients)
     region.leader.tick(lambda: region.leader.served)
     assert [each[:3] for each in region.leader.served] == [(9, b"$-1\r\n" * 2, False)]
 
@@ -200,7 +200,7 @@ def test_a_batch_with_a_malformed_list_of_clients_runs_as_one(region, clients):
 def test_a_malformed_split_answer_is_refused(region, answer):
     region.send("INCR a", "INCR b")
     with pytest.raises(ProtocolError):
-        region.follower.frontend.forwarded(region.follower.sent[0].number, answer)
+        region.follower.frontend.batches.forwarded(region.follower.sent[0].number, answer)
 
 
 @pytest.mark.parametrize("seed", seeds(40, quick=3))

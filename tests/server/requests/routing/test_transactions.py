@@ -83,7 +83,7 @@ def test_a_lost_transaction_is_repeated_only_if_it_reads(region: Wired) -> None:
     lost, region.follower.sent[:] = list(region.follower.sent), []
     region.elect(2)
     for batch in lost:
-        region.follower.frontend.forward_lost(batch.number, sent=True)
+        region.follower.frontend.batches.forward_lost(batch.number, sent=True)
     assert region.replies(reader, 1) == [[None]]
     assert region.replies(writer, 1)[0].startswith(b"WRITETIMEOUT")
 
@@ -100,7 +100,7 @@ def test_a_session_does_not_conflict_with_its_own_watch(region: Wired) -> None:
 def test_keys_of_different_replica_sets_are_refused(region: Wired) -> None:
     sets = [0b011 if partition == partition_of(b"a", BITS) else 0b111 for partition in range(PARTITIONS)]
     for node in region.nodes:
-        node.frontend.set_ring(2, BITS, b"\xff\xff", sets, sets, [0] * PARTITIONS)
+        node.frontend.cluster.set_ring(2, BITS, b"\xff\xff", sets, sets, [0] * PARTITIONS)
         node.acknowledge()
     peer = region.connect()
     replies = region.run(peer, "set b 0 / multi / set a 1 / set b 1 / exec / watch a b / multi / get b / exec")

@@ -59,11 +59,11 @@ class Sharded(Leased):
         super().__init__(host)
         replicas = REPLICAS * (PARTITIONS // len(REPLICAS))
         masks = [sum(1 << member for member in members) for members in replicas]
-        self.frontend.set_ring(2, BITS, b"\x33\x33", masks, masks, [0] * PARTITIONS)
-        self.frontend.set_members(0b11111, [HELD, 2, 1, 2, 0])
-        self.frontend.set_routes([list(members) for members in replicas])
-        self.frontend.set_reachable(0b11110)
-        self.frontend.set_leaders(True, (0x3333, 0x3333, 0x3333, 0), {1: 0x4444, 2: 0x8888}, {})
+        self.frontend.cluster.set_ring(2, BITS, b"\x33\x33", masks, masks, [0] * PARTITIONS)
+        self.frontend.cluster.set_members(0b11111, [HELD, 2, 1, 2, 0])
+        self.frontend.cluster.set_routes([list(members) for members in replicas])
+        self.frontend.cluster.set_reachable(0b11110)
+        self.frontend.cluster.set_leaders(True, (0x3333, 0x3333, 0x3333, 0), {1: 0x4444, 2: 0x8888}, {})
         self.renew(3600)
 
 
@@ -103,7 +103,7 @@ def test_held_writes_leave_by_the_timer_and_run_once_in_order(node, clients):
     serve_until(node, lambda: len(node.sent) == 2 and node.count("clients_held"))
     assert [(batch.member, batch.count) for batch in node.sent] == [(1, 8), (2, 1)]
     assert silent(clients[0])
-    node.frontend.set_acked(2, HELD)
+    node.frontend.cluster.set_acked(2, HELD)
     node.tick(lambda: not silent(clients[0]))
     assert [clients[0].reply() for _ in range(2)] == [b":1\r\n", b":2\r\n"]
 
@@ -112,7 +112,7 @@ def test_all_batches_for_one_leader_leave_together(node, clients):
     def answer_oldest():
         serve_until(node, lambda: node.sent)
         batch = node.sent.pop(0)
-        node.frontend.forwarded(batch.number, b":1\r\n" * batch.count)
+        node.frontend.batches.forwarded(batch.number, b":1\r\n" * batch.count)
 
     def sent_with_the_answer(first):
         while node.count("forwards_waiting"):
@@ -143,20 +143,20 @@ def test_a_slow_follower_is_replaced_by_others(node):
         peer.send(request("SET", key_in(0), "v") + request("SET", key_in(1), "v"))
         node.tick(lambda: node.count("clients_held"))
         node.tick(lambda: node.frontend.awaited_members() == 0b1010)
-        node.frontend.set_acked(2, HELD)
+        node.frontend.cluster.set_acked(2, HELD)
         assert [peer.reply() for _ in range(2)] == [b"+OK\r\n"] * 2
 
 
 def test_the_follower_that_shares_most_partitions_is_awaited(node):
     def awaited():
         with node.host.connect() as peer:
-            node.frontend.set_routes([[0]] * PARTITIONS, moved=list(range(5)))  # forgets who was slow
+            node.frontend.cluster.set_routes([[0]] * PARTITIONS, moved=list(range(5)))  # forgets who was slow
             held = node.host.store.last_timestamp
-            node.frontend.set_members(0b11111, [HELD, held, max(held - 1, 0), held, 0])
+            node.frontend.cluster.set_members(0b11111, [HELD, held, max(held - 1, 0), held, 0])
             peer.send(request("SET", key_in(0), "v") + request("SET", key_in(1), "v"))
             node.tick(lambda: node.count("clients_held"))
             members = node.frontend.awaited_members()
-            node.frontend.set_acked(2, node.host.store.last_timestamp)
+            node.frontend.cluster.set_acked(2, node.host.store.last_timestamp)
             return members
 
     # An attempt that stalls makes the follower look slow.
@@ -166,7 +166,7 @@ def test_the_follower_that_shares_most_partitions_is_awaited(node):
 def test_a_follower_that_is_far_behind_is_not_awaited(node):
     node.host.store.put(b"earlier", b"v")
     held = node.host.store.last_timestamp
-    node.frontend.set_members(0b11111, [HELD, held, held - (1000 << 16), held, 0])
+    node.frontend.cluster.set_members(0b11111, [HELD, held, held - (1000 << 16), held, 0])
     with node.host.connect() as peer:
         peer.send(request("SET", key_in(0), "v"))
         node.tick(lambda: node.count("clients_held"))

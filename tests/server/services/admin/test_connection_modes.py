@@ -73,7 +73,7 @@ def test_a_follower_skips_one_reply_of_a_pipeline(node: Leased) -> None:
         send(peer, "client reply skip / incr n / incr n / incr n")
         for replies in (b":1\r\n", b":2\r\n:3\r\n"):
             node.tick(lambda: node.sent)
-            node.frontend.forwarded(node.sent.pop().number, replies)
+            node.frontend.batches.forwarded(node.sent.pop().number, replies)
         node.tick(lambda: not silent(peer))
         assert [peer.reply(), peer.reply()] == [b":2\r\n", b":3\r\n"]
 
@@ -101,13 +101,13 @@ def test_a_write_pause_holds_writes_until_it_is_ended(host: Serving, write: str)
 def test_a_write_pause_holds_a_compare_and_set(node: Leased) -> None:
     deferred = []
     node.host.deferred = lambda *command: deferred.append(command)
-    node.frontend.pause_clients(True, False)
+    node.frontend.client_control.pause_clients(True, False)
     with node.host.connect() as peer:
         send(peer, "ping / ew.cas k 1 2")
         node.tick(lambda: not silent(peer))
         node.tick()
         assert not deferred
-        node.frontend.pause_clients(False, False)
+        node.frontend.client_control.pause_clients(False, False)
         node.tick(lambda: deferred)
 
 
@@ -121,7 +121,7 @@ def test_a_pause_lets_handshakes_pass_and_is_no_overload(host: Serving) -> None:
     host.frontend.shedding.client_seconds = 0.3
     with host.connect() as peer:
         assert peer.ask("ping") == b"+PONG\r\n"
-        host.call(host.frontend.pause_clients, True, True)
+        host.call(host.frontend.client_control.pause_clients, True, True)
         assert peer.ask("hello", 2).startswith(b"*")
         assert peer.ask("client", "setname", "n") == b"+OK\r\n"
         assert peer.ask("auth", "none").startswith(b"-")
@@ -129,28 +129,28 @@ def test_a_pause_lets_handshakes_pass_and_is_no_overload(host: Serving) -> None:
         eventually(lambda: any(client.buffer_bytes[0] for client in host.frontend.clients()))
         time.sleep(0.35)
         assert silent(peer)
-        host.call(host.frontend.pause_clients, False, False)
+        host.call(host.frontend.client_control.pause_clients, False, False)
         assert peer.reply() == b":1\r\n"
 
 
 def test_a_paused_follower_forwards_reads_but_not_the_writes_behind_them(node: Leased) -> None:
     node.follow(1)
-    node.frontend.pause_clients(True, False)
+    node.frontend.client_control.pause_clients(True, False)
     with node.host.connect() as peer:
         send(peer, "get k / set k 1")
         node.tick(lambda: node.sent)
         assert node.sent[0].text == request("get", "k")
-        node.frontend.forwarded(node.sent.pop().number, b"$-1\r\n")
+        node.frontend.batches.forwarded(node.sent.pop().number, b"$-1\r\n")
         node.tick()
         assert node.sent == []
-        node.frontend.pause_clients(False, False)
+        node.frontend.client_control.pause_clients(False, False)
         node.tick(lambda: node.sent)
 
 
 def test_a_pause_outlasts_that_of_another_holder(node):
     node.follow(1)
-    node.frontend.pause_clients(True, False, "settings")
-    node.frontend.pause_clients(False, False)
+    node.frontend.client_control.pause_clients(True, False, "settings")
+    node.frontend.client_control.pause_clients(False, False)
     with node.host.connect() as peer:
         send(peer, "get k / set k 1")
         node.tick(lambda: node.sent)

@@ -143,7 +143,7 @@ def test_a_dismissed_client_gets_a_reply_to_each_command_that_ran(plain):
     with socket.create_connection((HOST, plain.node.ports["redis"]), 60) as sock, sock.makefile("rb") as replies:
         sock.sendall(b"CLIENT ID\r\n" + b"INCR dismissed\r\nTIME\r\n" * 2000)
         own = int(replies.readline()[1:])
-        plain.call(lambda: frontend.dismiss(next(each for each in frontend.clients() if each.id == own)))
+        plain.call(lambda: frontend.client_control.dismiss(next(each for each in frontend.clients() if each.id == own)))
         with client_of(plain) as client:
             assert replies.read().count(b":") == client.incrby("dismissed", 0)
 

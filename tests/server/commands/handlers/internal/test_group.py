@@ -70,7 +70,7 @@ def test_a_group_is_forwarded_whole_and_waits_for_one_leader(tmp_path: Path) -> 
         assert follower.carry_to(leader).text == group
         assert peer.reply() == b"*2\r\n:1\r\n:1\r\n"
         apart = 1 << partition_of(b"a", BITS)
-        follower.frontend.set_leaders(True, (0, 0, 0, 0), {1: apart, 2: ALL & ~apart}, {})
+        follower.frontend.cluster.set_leaders(True, (0, 0, 0, 0), {1: apart, 2: ALL & ~apart}, {})
         peer.send(group)
         follower.tick(lambda: follower.count("forwards_waiting"))
         assert not follower.sent

@@ -279,8 +279,8 @@ def test_a_record_lies_in_the_partition_of_its_key(tmp_path: Path) -> None:
     with ticking(tmp_path) as host, host.connect() as peer:
         region = Leveled(host)
         masks = [1] * (1 << bits)
-        host.frontend.set_ring(1, bits, b"\xff" * (len(masks) // 8), masks, masks, [0] * len(masks))
-        host.frontend.set_members(1, [HELD])
+        host.frontend.cluster.set_ring(1, bits, b"\xff" * (len(masks) // 8), masks, masks, [0] * len(masks))
+        host.frontend.cluster.set_members(1, [HELD])
         for count in range(30):
             peer.send(request("EW.ONCE", number(count), "INCR", b"counter %d" % count) * 2)
         region.tick(lambda: region.count("commands_processed") == 60)

@@ -9,6 +9,7 @@ import pytest
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
+from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
@@ -71,7 +72,7 @@ def test_invalid_pins_and_unfinished_migrations_stop_the_start() -> None:
     with pytest.raises(ConfigError, match="pinned_buckets: the whole-key rule cannot pin"):
         choose_placement(NodeConfig(placement="whole-key", pinned_buckets=("a",)), store)
     for state in (PlacementState.EXPORTED, PlacementState.IMPORTING):
-        store.set_placement(WHOLE_KEY, state)
+        set_placement(store, WHOLE_KEY, state)
         with pytest.raises(ConfigError, match="migration is unfinished"):
             choose_placement(NodeConfig(), store)
 

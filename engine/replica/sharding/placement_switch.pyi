@@ -1,0 +1,6 @@
+from everwrite.crdt.placement import PlacementRule
+from everwrite.replica.identity import PlacementState
+from everwrite.replica.store import Store
+
+def set_placement(store: Store, rule: PlacementRule, state: PlacementState = ...) -> None: ...
+def switch_placement(store: Store, rule: PlacementRule) -> bool: ...
