@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import reduce
 from typing import Final
 
-from everwrite.errors import BackupError
+from everwrite.errors import BackupError, ServerError
 from everwrite.server.common.settings.coverage import Coverage
 from everwrite.server.services.backup.erased import record_erasures
 from everwrite.server.services.backup.flushes import merge_flushes
@@ -46,10 +46,11 @@ class LogCopier:
     ) -> None:
         self._nodes, self._repository, self._stored, self._pace = nodes, repository, stored, pace
         self._erasures: set[bytes] = set()
+        self._runs: dict[str, str] = {}  # by series, the later run of its node that continues it
 
     def advance(self, backup: Backup, archive: Archive) -> Archive:
         """Copy what the nodes have logged since `archive`. Raises `Discontinuity`, and other errors that may pass."""
-        positions = [self.synchronize(source) for source in backup.sources]
+        positions = [self.synchronize(source, resumes=True) for source in backup.sources]
         if erasures := {each for position in positions for each in position.erasures} - self._erasures:
             record_erasures(self._nodes, self._repository)
             self._erasures |= erasures
@@ -74,21 +75,39 @@ class LogCopier:
             coverage.origins if coverage else None,
         )
 
-    def synchronize(self, source: Source) -> Position:
-        """How far a source's log is complete. Raises `Discontinuity`."""
+    def synchronize(self, source: Source, *, resumes: bool = False) -> Position:
+        """How far a source's log is complete. Raises `Discontinuity`, after a restart unless it `resumes` the log."""
         position = self._nodes.synchronize(source.node)
-        if position.run != source.run:
-            raise Discontinuity(f"node {source.node} has restarted")
+        if position.run != self._runs.get(source.series, source.run):
+            if not (resumes and self._is_continued(source, position.run)):
+                raise Discontinuity(f"node {source.node} has restarted")
+            self._runs[source.series] = position.run
         if not {*source.partitions} <= {*position.partitions}:
             raise Discontinuity(f"partitions have moved away from node {source.node}")
         return position
 
+    def _is_continued(self, source: Source, run: str) -> bool:
+        """Whether a restarted node still has the last archived frames at their positions, and so the log before."""
+        last = max(self._repository.log_ranges(source.series), key=lambda each: each.end, default=None)
+        if last is None or last.end < source.snapshot_end:
+            return False
+        position, frames = last.start, b""
+        while position < last.end:
+            try:
+                piece = self._nodes.read_log(source.node, ReadLog(run, position, last.end, READ_BYTES_MAX))
+            except ServerError:
+                return False  # a log that was rolled back has no frame there
+            if piece is None:
+                return False
+            position, frames = piece.end, frames + piece.frames
+        return bool(frames) and frames == self._repository.decode_log(last, self._repository.fetch(last.name))[0]
+
     def copy(self, source: Source, start: int, end: int, gap: str = "", complete_ms: int = 0) -> str:
         """Copy a range that lies on one side of the snapshot's end, and return the next `gap`."""
-        position = start
+        position, run = start, self._runs.get(source.series, source.run)
         frames = bytearray()
         while position < end:
-            piece = self._nodes.read_log(source.node, ReadLog(source.run, position, end, READ_BYTES_MAX, gap))
+            piece = self._nodes.read_log(source.node, ReadLog(run, position, end, READ_BYTES_MAX, gap))
             if piece is None:
                 raise Discontinuity(
                     f"node {source.node} has truncated its log before it was copied; raise log_keep_bytes"

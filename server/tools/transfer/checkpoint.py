@@ -41,6 +41,8 @@ class Position(msgspec.Struct, kw_only=True):
     # The database that is selected at `applied`.
     database: int = 0
     skipped: int = 0
+    # A limit that evicts has been in force, so the last run has to verify all keys.
+    may_evict: bool = False
     # See `IndexTransfer.copy`.
     indexes: list[tuple[int, bytes]] = []
     # Of Redis Cluster: see `Source.layout`, and the streams of the primaries after the first.

@@ -6,10 +6,12 @@ import os
 import tempfile
 from contextlib import closing
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
+from everwrite.client.replies import ErrorReply
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import ConfigError, EverwriteError, StorageError
+from everwrite.feed.events import unpack
 from everwrite.server.commands.rdb.files import FileWriter
 from everwrite.server.commands.rdb.values import Unsupported
 from everwrite.server.commands.types.form_table import type_of
@@ -22,6 +24,8 @@ from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.source_coverage import await_coverage
 
 __all__ = ["export_file"]
+
+_CHANGES: Final = b"EW.CHANGES", b"FORMAT", b"MSGPACK"
 
 
 def export_file(
@@ -61,6 +65,7 @@ def _write(source: AllRegions, file: BinaryIO, version: int | None, report: Repo
     coverage = await_coverage(source.connection, report, report.refuse, is_export=True)
     if coverage and not this_region_only:
         source.add_others(coverage, range(DATABASES), report.refuse)
+    cursors = _feed_cursors(source.connection, report) if coverage else {}
     report.begin("exporting")
     for name, code in source.libraries().items():
         try:
@@ -85,4 +90,34 @@ def _write(source: AllRegions, file: BinaryIO, version: int | None, report: Repo
                 except Unsupported as error:
                     report.skip(entry, str(error))
     writer.finish()
+    if any(_was_written(source.connection, *each) for each in cursors.items()):
+        report.fall_short(
+            "the cluster was written during the export, so the file lacks some writes, and may have part of a "
+            "transaction: stop the writers and repeat the command, or use `everwrite backup`"
+        )
     return writer.version
+
+
+def _feed_cursors(node: Connection, report: Report) -> dict[int, bytes]:
+    """The end of each database's change feed, which has the writes of all nodes and regions."""
+    cursors = {}
+    for database in node.databases:
+        [reply] = node.pipeline([_CHANGES], database)
+        if isinstance(reply, ErrorReply):
+            report.refuse(f"a client that writes during the export would go unnoticed, since EW.CHANGES fails: {reply}")
+            return {}
+        cursors[database] = reply[0]
+    return cursors
+
+
+def _was_written(node: Connection, database: int, cursor: bytes) -> bool:
+    """Whether the feed has anything but expiry after a cursor. It may have, if it cannot be read."""
+    caught_up = False
+    while not caught_up:
+        [reply] = node.pipeline([(*_CHANGES, b"CURSOR", cursor)], database)
+        if isinstance(reply, ErrorReply):
+            return True
+        cursor, events, caught_up = reply
+        if any(event.op != "expire" for event in unpack(events)):
+            return True
+    return False

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Final
 
+from everwrite.client.replies import ErrorReply
 from everwrite.server.services.backup.index_copies import (
     Described,
     IndexClient,
@@ -27,8 +28,8 @@ DEFINES_INDEX: Final = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP)")
 _CHANGES_ALIAS: Final = re.compile(rb"_?FT\._?ALIAS")
 _KEPT: Final = "the target keeps its own, which differs: drop that with FT.DROPINDEX to get the source's"
 _NOT_SHOWN: Final = (
-    "FT.INFO does not show an index's synonyms, PHONETIC, TEMPORARY and SKIPINITIALSCAN, nor always "
-    "EF_RUNTIME: if the source uses them, they are left out"
+    "FT.INFO does not show PHONETIC, TEMPORARY and SKIPINITIALSCAN, nor always EF_RUNTIME: if the source uses them, "
+    "they are left out"
 )
 _NO_ALIASES: Final = "any aliases of search indexes are left out: repeat FT.ALIASADD for them. "
 _UNLISTED_ALIASES: Final = _NO_ALIASES + "Redis lists them only from release 8.10 on"
@@ -36,9 +37,19 @@ _ALIASES_SINCE: Final = 8, 10
 
 
 def check_aliases(server: Connection, report: Report) -> None:
-    """Refuse a source that has indexes, and cannot list their aliases."""
-    if not (_is_everwrite(server) or _has_aliaslist(server)) and read_indexes(server, Report(lambda _: None)):
-        report.refuse(_UNLISTED_ALIASES)
+    """Refuse a source whose indexes have synonyms, or aliases that it cannot list."""
+    if not _is_everwrite(server) and (indexes := read_indexes(server, Report(lambda _: None))):
+        if not _has_aliaslist(server):
+            report.refuse(_UNLISTED_ALIASES)
+        _check_synonyms(server, indexes, report.refuse)
+
+
+def _check_synonyms(server: Connection, indexes: Collection[IndexName], left_out: Callable[[str], None]) -> None:
+    replies = server.pipeline([(b"FT.SYNDUMP", each.name) for each in indexes], 0)
+    for index, reply in zip(indexes, replies, strict=True):
+        if reply and not is_unknown_command(reply):
+            cause = f", which cannot be listed ({reply})," if isinstance(reply, ErrorReply) else ""
+            left_out(f"the synonyms of the search index {index}{cause} are left out, so its queries would find less")
 
 
 def _is_everwrite(server: Connection) -> bool:
@@ -89,6 +100,7 @@ def read_indexes(
     if found and not _is_everwrite(server):
         report.warn(_NOT_SHOWN)
         _read_aliases(server, found, report)
+        _check_synonyms(server, found, report.fall_short)
     return found
 
 

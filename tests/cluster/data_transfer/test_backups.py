@@ -3,6 +3,7 @@
 import json
 import os
 import resource
+import shutil
 import signal
 import threading
 import time
@@ -128,6 +129,40 @@ def assert_restores_a_cut(folder, target, times, at_ms):
 
 
 @pytest.mark.soak
+def test_the_archive_goes_on_after_a_restart_but_not_after_a_rollback(tmp_path):
+    moments = []
+
+    def write(node, value):
+        with node.client() as client:
+            client.set("key", value)
+        wait_archived(tmp_path, at_ms := moment() + 100)
+        return at_ms
+
+    for name in ("source", "target"):
+        (tmp_path / name).mkdir()
+    with running_node(tmp_path / "source") as node, archiving(tmp_path, node.http_port) as service:
+        for value, number in enumerate((signal.SIGTERM, signal.SIGKILL)):
+            node.background.stop(number)
+            node.start().wait_ready()
+            moments.append(write(node, value))
+        assert len(entries(tmp_path)) == 1, service.output()
+        node.background.stop(signal.SIGTERM)
+        shutil.copytree(node.folder / "data", tmp_path / "earlier")
+        write(node.start(), "rolled back")
+        node.background.stop(signal.SIGTERM)
+        shutil.rmtree(node.folder / "data")
+        (tmp_path / "earlier").rename(node.folder / "data")
+        write(node.start(), "x" * 1000)
+        assert len(entries(tmp_path)) == 2, service.output()
+    assert run(tmp_path, "backups", "verify", "backups", "--all")["ok"]
+    with running_node(tmp_path / "target") as target, target.client() as client:
+        for value, at_ms in enumerate(moments):
+            at = f"--at={at_ms}"
+            run(tmp_path, "restore", "backups", f"--node={HOST}:{target.http_port}", at, "--existing=replace")
+            assert client.get("key") == b"%d" % value
+
+
+@pytest.mark.soak
 def test_a_sharded_region_under_load_is_restored_to_consistent_cuts_through_failures(tmp_path):
     for name in ("source", "target"):
         (tmp_path / name).mkdir()
@@ -144,12 +179,11 @@ def test_a_sharded_region_under_load_is_restored_to_consistent_cuts_through_fail
                 assert all(source.tables().tables for source in backup.sources)
                 [victim] = [node for node in region.nodes if node.name == backup.sources[1].node]
                 victim.start()
-                eventually(lambda: len(entries(tmp_path)) > 1, seconds=90, what="a backup after the crash")
+                wait_archived(tmp_path, moment() + 1000)
                 region.wait_whole()
                 joined = region.join("local-5")
                 change(first, f"--add=local-5={HOST}:{joined.peer_port}")
                 wait_archived(tmp_path, moment() + 1000)
-    assert "has restarted" in service.output()
     assert run(tmp_path, "backups", "verify", "backups", "--all")["ok"]
     found = entries(tmp_path)
     with running_region(tmp_path / "target", 4, "--partitions=32") as target:

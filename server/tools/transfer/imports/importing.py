@@ -449,15 +449,19 @@ class _ServerImport:
     def _source_databases(self) -> list[int]:
         return [int(name[2:]) for each in self._source.servers for name in each.connection.info(b"keyspace")] or [0]
 
-    def _report_last_evictions(self) -> None:
-        databases = self._source_databases()
-        if {*databases} & {*self._limits.evicting}:
-            self._limits.await_evictions(databases)
-            # A node counts only its own evictions, and only since its start.
-            self.needs_verification |= not self._options.follow
+    def _report_evictions(self, position: Position) -> None:
         self._limits.report_evictions(self._source_databases)
+        if not position.may_evict and (evicting := self._limits.evicting):
+            position.may_evict = not {*evicting}.isdisjoint(self._source_databases())
+
+    def _report_last_evictions(self, position: Position) -> None:
+        self._limits.await_evictions({*self._source_databases()} & {*self._limits.evicting})
+        self._report_evictions(position)
+        # A node counts only its own evictions, and only since its start.
+        self.needs_verification |= position.may_evict and not (self._options.follow or self._options.allow_eviction)
 
     def _begin_copy(self, position: Position) -> None:
+        self._report_evictions(position)
         has_checkpoint = self._options.follow or self._checkpoint.found is not None
         self._guard.begin(flush=self._options.flush, checkpoint=str(self._checkpoint) * has_checkpoint)
         # Before the flush, so that no earlier position survives a part of it.
@@ -559,10 +563,10 @@ class _ServerImport:
                 wait_seconds = 0 if is_busy else _WAIT_SECONDS / len(followers)
                 is_busy = sum(each.advance(wait_seconds) for each in followers) > 0
             self._source.check_primaries()
-            self._limits.report_evictions(self._source_databases)
+            self._report_evictions(position)
         self._report.begin("catching up", lag=lag)
         self._catch_up(catch_up)
-        self._report_last_evictions()
+        self._report_last_evictions(position)
         position.skipped = self._report.skipped
         self._checkpoint.save(position)
 
@@ -673,7 +677,7 @@ class _ServerImport:
                 started = self._repair(position)
         report.begin("catching up", lag=lag)
         self._catch_up(catch_up)
-        self._report_last_evictions()
+        self._report_last_evictions(position)
         return position
 
     def _repair(self, position: Position) -> float:
@@ -696,7 +700,7 @@ class _ServerImport:
             with self._guard.writing([(database, key) for key in batch], deleted=deleted, later=rest):
                 self._loader.replace(batch.values())
             self._report.recopied += len(batch)
-        self._limits.report_evictions(self._source_databases)
+        self._report_evictions(position)
         wanted, present = self._keys.libraries(), self._target.libraries()
         if wanted != present:
             self._loader.load_code(wanted.values())

@@ -132,7 +132,8 @@ def test_evicted_keys_are_a_failure(transfer, monkeypatch):
     assert named == theirs - ours != set()
 
 
-def test_evictions_between_runs_are_a_failure(transfer):
+@pytest.mark.parametrize("later_limit", [5000, 0], ids=["still limited", "limit removed"])
+def test_evictions_between_runs_are_a_failure(transfer, later_limit):
     run(transfer.ours, [["config", "set", "maxmemory", 20_000, "maxmemory-policy", "volatile-lru"]])
     run(transfer.theirs, [["set", "key", "x" * 10_000, "ex", 1000]])
     with transfer.following() as report:
@@ -140,6 +141,7 @@ def test_evictions_between_runs_are_a_failure(transfer):
     assert report.ok
     run(transfer.ours, [["config", "set", "maxmemory", 5000]])
     eventually(lambda: not decode(transfer.ours.ask("exists", "key")))
+    run(transfer.ours, [["config", "set", "maxmemory", later_limit]])
     assert [(each["key"], each["reason"]) for each in transfer.from_server().problems] == [
         ("key", "missing in the target")
     ]

@@ -19,6 +19,7 @@ from everwrite.server.tools.transfer.report import Report
 from tests.server.services.backup.conftest import serving
 from tests.server.tools.transfer.conftest import Transfer, local
 from tests.server.tools.transfer.samples import COMMON, FIELD_TTLS, FILES, LATER, fill, run
+from tests.support import eventually
 from tests.support.differential import decode, redis_server
 
 STREAMS = 'xpending stream group / xinfo groups "no entries" / xadd stream 19-3 f v'
@@ -217,3 +218,20 @@ def test_a_cluster_is_not_imported_into_itself(tmp_path, monkeypatch):
             import_server(source, local(source.port), options, Report(print))
         import_server(source, local(other.node.ports["redis"]), options, Report(print))
         assert one.redis.get("key") == other.redis.get("key") == b"value"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("write", "is_whole"), [(["set", "late", 1], False), (["del", "early"], False), (["get", "early"], True)], ids=str
+)
+def test_an_export_notices_a_writer_but_not_expiry(tmp_path, monkeypatch, write, is_whole):
+    def finish(writer, finish=FileWriter.finish):
+        eventually(lambda: node.redis.dbsize() == 1)
+        node.redis.execute_command(*write)
+        finish(writer)
+
+    monkeypatch.setattr(FileWriter, "finish", finish)
+    with serving(tmp_path / "node") as node:
+        node.redis.pipeline(transaction=False).select(3).set("early", 1).set("brief", 1, px=300).execute()
+        export_file(local(node.node.ports["redis"]), tmp_path / "dump.rdb", None, report := Report(print))
+    assert report.ok == is_whole, report.problems

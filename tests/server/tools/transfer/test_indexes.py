@@ -181,6 +181,18 @@ def test_the_aliases_of_redis_are_copied_if_it_lists_them(source, target, interc
     assert follow("9.0.1") == ((b"new", b"spare"), False, True)
 
 
+@pytest.mark.parametrize("reply", [[b"boy", [b"group"], b"child", [b"group"]], ErrorReply("NOPERM")], ids=str)
+def test_synonyms_are_not_left_out_silently(source, target, intercept, reply):
+    intercept(source, replies := {b"FT.ALIASLIST": [b"old"], b"FT.INFO": info_of(b"", b"TAG")})
+    source.server_info = {"redis_version": "8.10.0"}
+    check_aliases(source, Report(print))
+    replies[b"FT.SYNDUMP"] = reply
+    with pytest.raises(ConfigError, match=r"the synonyms of the search index .* Nothing was changed"):
+        check_aliases(source, Report(print))
+    IndexTransfer(source, [target], report := Report(print)).copy([], exclusive=False)
+    assert any("synonyms" in each["reason"] for each in report.problems)
+
+
 @pytest.mark.parametrize(("field", "drops"), [(b"GEOSHAPE", 0), (b"TAG INDEXMISSING", 1)])
 def test_a_refused_replacement_keeps_the_old_index(source, target, intercept, field, drops):
     transfer = IndexTransfer(source, [target], report := Report(print))
