@@ -172,7 +172,7 @@ def test_a_sharded_region_under_load_is_restored_to_consistent_cuts_through_fail
         region.wait_leaders()
         with causal_chain(first) as times:
             eventually(lambda: len(times) > 500)
-            with archiving(tmp_path, first.http_port) as service:
+            with archiving(tmp_path, first.http_port):
                 wait_archived(tmp_path, moment() + 1000)
                 [(backup, _)] = entries(tmp_path)
                 assert len(backup.sources) > 1
