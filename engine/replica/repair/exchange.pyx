@@ -8,26 +8,16 @@ is another question, and only changes and claims answer it.
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_HEAD, Change, Part, change_parse, is_part, part_next
-from everwrite.crdt.state cimport SPACE_USER, Head, head_context_dict, head_decode, head_free, head_init
+from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER, Head, head_context_dict, head_decode, head_free, head_init
 from everwrite.keys.elements cimport spell_out_context
 from everwrite.replica.receiving.decoded_batch cimport validate_batch
 from everwrite.replica.receiving.large_targets cimport set_aside_sweeps
-from everwrite.replica.repair.state_parts cimport encode_small_state, snapshot_parts
+from everwrite.replica.repair.state_parts cimport current_state
 from everwrite.replica.receiving.state_records cimport record_repair
 from everwrite.replica.store cimport Store
 from everwrite.storage.spool cimport spooled_slice
 from everwrite.util.arguments cimport slice_bytes
-from everwrite.util.coding cimport (
-    Buffer,
-    Reader,
-    Slice,
-    buffer_free,
-    buffer_init,
-    get_slice,
-    reader_left,
-    reader_of,
-    slice_of,
-)
+from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.parts import position_of
@@ -54,49 +44,32 @@ def contexts(Store store not None, list keys):
     return result
 
 
-def collect_states(Store store not None, list keys, size_t limit):
+def collect_states(Store store not None, list keys, size_t limit, bint of_system=False):
     """The states of as many of these users' keys, from the first on, as `limit` bytes hold; at least of one.
 
     Returns (states, keys looked at), each as `Store.outgoing_state` gives it; a large one comes alone. What isn't
     there has none, unless it may have been collected: then the horizon is its state. Everything in them is durable.
+    With `of_system`, the keys are names of system entries.
     """
-    cdef Buffer state
-    cdef bint large = False
-    cdef Slice name
-    cdef size_t size = 0
-    cdef size_t looked = 0
-    cdef int status = 0
-    states = []
-    buffer_init(&state)
-    try:
-        for key in keys:
-            name = slice_of(<const uint8_t*><bytes>key, len(key))
-            state.size = 0
-            with nogil:
-                store.lock()
-                status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
-                if status == 1 or (status == 0 and store.keyspace.background().size):
-                    status = encode_small_state(store.keyspace, &state)
-                    large = status == 1
-                    status = status if status < 0 else 1
-                store.unlock()
-            store._check(status)
-            if status == 1:
-                if states and (large or size + state.size > limit):
-                    break
-                size += state.size
-                states.append(
-                    snapshot_parts(store.keyspace, bytes([SPACE_USER]) + key) if large else state.data[: state.size]
-                )
-            looked += 1
-            if large:
+    cdef size_t size = 0, looked = 0
+    cdef bint large
+    cdef int status
+    space, states = bytes([SPACE_SYSTEM if of_system else SPACE_USER]), []
+    for key in keys:
+        state = current_state(store.keyspace, space + key, True, True)
+        large = state is not None and not isinstance(state, bytes)
+        if state is not None:
+            size += 0 if large else len(state)
+            if states and (large or size > limit):
                 break
-        with nogil:
-            status = store.keyspace.write_log(True)
-        store._check(status)
-        return states, looked
-    finally:
-        buffer_free(&state)
+            states.append(state)
+        looked += 1
+        if large:
+            break
+    with nogil:
+        status = store.keyspace.write_log(True)
+    store._check(status)
+    return states, looked
 
 
 def raise_basis_floor(Store store not None, source not None):

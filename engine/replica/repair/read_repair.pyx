@@ -13,8 +13,7 @@ from everwrite.crdt.change cimport Change, change_parse, is_part, put_seen
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_free, vector_init, vector_load, vector_raise
 from everwrite.crdt.state cimport MAX_KEY, SPACE_USER, ContextWalk, Row, context_next, context_walk, rows_find
 from everwrite.keys.deltas cimport delta_begin, delta_end
-from everwrite.keys.elements cimport encode_state
-from everwrite.replica.repair.state_parts cimport encode_small_state, snapshot_parts
+from everwrite.replica.repair.state_parts cimport current_state
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_reserve, get_bytes, get_slice, get_varint, load_u64,
@@ -239,18 +238,6 @@ cdef bint _answer_by_positions(Store store, const Item* item, dict positions) ex
     return large
 
 
-cdef int _put_state(Store store, Slice key, Buffer* into, bint small) noexcept nogil:
-    cdef Dot none
-    cdef int status
-    none.origin = none.timestamp = 0
-    store.lock()
-    status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, key)
-    if status >= 0:
-        status = encode_small_state(store.keyspace, into) if small else encode_state(store.keyspace, into, none)
-    store.unlock()
-    return status
-
-
 def answer(
     Store store not None, bytes question not None, size_t limit=0, dict positions=None, *, bint of_members=False,
     list large=None,
@@ -268,7 +255,6 @@ def answer(
     cdef Slice asked = slice_of(<const uint8_t*>question, len(question))
     cdef Reader r = reader_of(asked)
     cdef Item item
-    cdef Buffer state
     cdef size_t size = 0
     cdef size_t looks = PIECE_KEYS_MAX if limit else SIZE_MAX
     cdef int status = Status.OK
@@ -280,38 +266,31 @@ def answer(
     r = reader_of(asked)
     states = []
     answered = set()
-    buffer_init(&state)
-    try:
-        while not limit or size < limit:
-            with nogil:
-                status = _next_uncovered(store, &r, of_members, &item, &looks)
-            store._check(status)
-            if status == 0:
-                break
-            key = item.key.data[: item.key.size]
-            # A key that many commands want is asked about by each of them.
-            if key in answered:
-                continue
-            answered.add(key)
-            if positions is not None and _answer_by_positions(store, &item, positions):
-                continue
-            state.size = 0
-            with nogil:
-                status = _put_state(store, item.key, &state, large is not None)
-            store._check(status)
-            if status == 1:
-                large.append(snapshot_parts(store.keyspace, bytes([SPACE_USER]) + key))
-                break
-            size += state.size
-            states += split_state(state.data[: state.size])
-        if states or large:
-            with nogil:
-                # What a crash of this store could take back must not leave it.
-                status = store.keyspace.write_log(store.committer.sync_always)
-            store._check(status)
-        return states, r.at[: reader_left(&r)]
-    finally:
-        buffer_free(&state)
+    while not limit or size < limit:
+        with nogil:
+            status = _next_uncovered(store, &r, of_members, &item, &looks)
+        store._check(status)
+        if status == 0:
+            break
+        key = item.key.data[: item.key.size]
+        # A key that many commands want is asked about by each of them.
+        if key in answered:
+            continue
+        answered.add(key)
+        if positions is not None and _answer_by_positions(store, &item, positions):
+            continue
+        state = current_state(store.keyspace, bytes([SPACE_USER]) + key, large is not None, False)
+        if not isinstance(state, bytes):
+            large.append(state)
+            break
+        size += len(state)
+        states += split_state(state)
+    if states or large:
+        with nogil:
+            # What a crash of this store could take back must not leave it.
+            status = store.keyspace.write_log(store.committer.sync_always)
+        store._check(status)
+    return states, r.at[: reader_left(&r)]
 
 
 # ---- joining ----

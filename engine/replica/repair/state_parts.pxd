@@ -8,3 +8,6 @@ from everwrite.util.coding cimport Buffer
 cdef int encode_small_state(Keyspace keys, Buffer* into) noexcept nogil
 # The `StateParts` of the key with this entry key, as it is now.
 cdef object snapshot_parts(Keyspace keys, bytes key)
+# The state of the key with this entry key as bytes, or with `in_parts` a large one as `StateParts`. With
+# `skips_absent`, None for an absent key that cannot have been collected. It may be sent once the log is durable.
+cdef object current_state(Keyspace keys, bytes key, bint in_parts, bint skips_absent)

@@ -9,7 +9,7 @@ from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, CHANGE_PART, Change, change_parse, put_change
 from everwrite.crdt.clock cimport Dot
-from everwrite.keys.elements cimport encode_elements, encode_head
+from everwrite.keys.elements cimport encode_elements, encode_head, encode_state
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm_view cimport view_of_present
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -44,6 +44,28 @@ cdef int encode_small_state(Keyspace keys, Buffer* into) noexcept nogil:
     status = encode_elements(keys, into, &place, into.size + _small_state_bytes())
     buffer_free(&place)
     return status
+
+
+cdef object current_state(Keyspace keys, bytes key, bint in_parts, bint skips_absent):
+    cdef Slice name = bytes_slice(key)
+    cdef Buffer state
+    cdef bint skips
+    cdef int status
+    buffer_init(&state)
+    try:
+        with nogil:
+            keys.lock()
+            status = keys.errors.failed or keys.load(name.data[0], slice_of(name.data + 1, name.size - 1))
+            skips = skips_absent and status == 0 and keys.background().size == 0
+            if status >= 0 and not skips:
+                status = encode_small_state(keys, &state) if in_parts else encode_state(keys, &state, Dot(0, 0))
+            keys.unlock()
+        keys.errors.check(status)
+        if skips:
+            return None
+        return snapshot_parts(keys, key) if status == 1 else slice_bytes(buffer_slice(&state))
+    finally:
+        buffer_free(&state)
 
 
 def parts_of(state not None):

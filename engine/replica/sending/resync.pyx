@@ -6,16 +6,13 @@ import itertools
 
 import msgpack
 
-from everwrite.crdt.clock cimport (
-    Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load,
-)
+from everwrite.crdt.clock cimport Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES
 from everwrite.crdt.partitions cimport PartitionSet, leaf_set_bytes
 from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER
-from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.sharding.holdings cimport unfilled_partitions
-from everwrite.replica.repair.state_parts cimport encode_small_state, snapshot_parts
+from everwrite.replica.repair.state_parts cimport current_state, encode_small_state, snapshot_parts
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_compare, slice_of,
@@ -315,24 +312,8 @@ cdef tuple _collect_states(
 
 def read_state(Keyspace keys not None, bytes key not None, bint in_parts):
     """The durable state of the key with this entry key, as bytes. With `in_parts`, a large one as `StateParts`."""
-    cdef Buffer state
-    cdef int status
-    cdef Slice name = slice_of(<const uint8_t*>key, len(key))
     if len(key) < 1 or key[0] not in (SPACE_SYSTEM, SPACE_USER):
         raise ProtocolError(f"malformed key {shown_key(key)}: it must begin with the byte 1 or 2")
-    buffer_init(&state)
-    try:
-        with nogil:
-            keys.lock()
-            status = Status.ERR_FAILED if keys.errors.failed else keys.load(
-                name.data[0], slice_of(name.data + 1, name.size - 1)
-            )
-            if status >= 0:
-                status = encode_small_state(keys, &state) if in_parts else encode_state(keys, &state, Dot(0, 0))
-            keys.unlock()
-        keys.errors.check(status)
-        found = snapshot_parts(keys, key) if status == 1 else state.data[: state.size]
-        _make_durable(keys)
-        return found
-    finally:
-        buffer_free(&state)
+    found = current_state(keys, key, in_parts, False)
+    _make_durable(keys)
+    return found
