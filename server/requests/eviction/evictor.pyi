@@ -4,14 +4,13 @@ from typing import Self, final
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.replica.store import Store
 from everwrite.server.commands.resp.memory_limits import MemoryLimits
-from everwrite.server.requests.routing.call_frame import CallFrame
 from everwrite.server.requests.routing.levels import Levels
 
 def withhold_uses(withheld: KeyFilter, uses: bytes) -> bytes: ...
 
 @final
 class Evictor(MemoryLimits):
-    def __new__(cls, store: Store, levels: Levels, frame: CallFrame) -> Self: ...
+    def __new__(cls, store: Store, levels: Levels, frame: object) -> Self: ...
     @property
     def active(self) -> bool: ...
     @property

@@ -2,8 +2,6 @@ from collections.abc import Container
 from typing import final
 
 from everwrite.keys.changes.change_cursor import ChangeCursor
-from everwrite.server.requests.routing.call_frame import CallFrame
-from everwrite.server.requests.routing.held_replies import HeldReplies
 
 @final
 class MessageGate:
@@ -14,7 +12,7 @@ class MessageGate:
 class Events:
     watches_evictions: bool
     changes: ChangeCursor | None
-    def __new__(cls, replies: HeldReplies, frame: CallFrame) -> Events: ...
+    def __new__(cls, replies: object, frame: object) -> Events: ...
     @property
     def staged(self) -> list[tuple[int, bytes, bytes]]: ...
     @property

@@ -2,11 +2,10 @@ from collections.abc import Sequence
 from typing import Self, final
 
 from everwrite.server.requests.routing.levels import Levels
-from everwrite.server.requests.routing.routes import Routes
 
 __all__ = ["Redirects"]
 
 @final
 class Redirects:
-    def __new__(cls, routes: Routes, levels: Levels) -> Self: ...
+    def __new__(cls, routes: object, levels: Levels) -> Self: ...
     def assign(self, addresses: Sequence[str], stranded: bool = False) -> None: ...
