@@ -104,6 +104,7 @@ def _lost_writes(run, place, values):
     @cache
     def unreplicated():
         text = run.cluster.tool("conflicts", "list", "--unreplicated", at=FIRST_REGION)[1]
+        text = text.partition(": set aside from ")[2]  # missed and void writes come first, and excuse nothing
         set_aside = "\n".join(re.findall(r'(?m)^ +(?:"|base64:|its transactions).*', text))
         return re.sub(r"(?m)^  base64:(\S+)", lambda key: copies.printable_start(base64.b64decode(key[1])), set_aside)
 

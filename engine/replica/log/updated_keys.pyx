@@ -2,7 +2,7 @@
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.change cimport Change
+from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.clock cimport Vector, vector_free, vector_get, vector_init, vector_load
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport SPACE_USER
@@ -19,7 +19,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check
 
-from everwrite.errors import ClosedError, LogCutError
+from everwrite.errors import ClosedError, LogCutError, ProtocolError
 
 cdef enum:
     # The store is locked for one page.
@@ -143,3 +143,22 @@ cdef bint _has_update_from(Keyspace keys, const Vector* least) noexcept nogil:
         if 0 < vector_get(least, keys.head.rows[i].origin) <= keys.head.rows[i].context:
             return True
     return False
+
+
+def user_changes_in(bytes body not None):
+    """(key, origin, timestamp) of each change of a user key in the body of a batch. Raises ProtocolError."""
+    cdef Reader groups = reader_of(bytes_slice(body))
+    cdef Reader group
+    cdef Change change
+    found = []
+    while reader_left(&groups) and not groups.failed:
+        group = reader_of(get_slice(&groups))
+        while reader_left(&group):
+            if change_parse(get_slice(&group), &change) < 0 or group.failed:
+                raise ProtocolError("malformed batch: one of its changes can't be decoded")
+            # Whole states, which a change may need, have no dot.
+            if change.dot.timestamp and change.key.data[0] == SPACE_USER:
+                found.append((change.key.data[1 : change.key.size], change.dot.origin, change.dot.timestamp))
+    if groups.failed:
+        raise ProtocolError("malformed batch: a group ends behind its body")
+    return found

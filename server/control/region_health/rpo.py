@@ -8,9 +8,9 @@ was written before its end, hadn't.
 from __future__ import annotations
 
 import enum
-import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -19,6 +19,7 @@ import msgspec
 from everwrite.crdt.batch import CHANGES, CLAIM_RECORD, RECORD, SELECTED, decode_batch, peek_batch
 from everwrite.crdt.clock import covers
 from everwrite.errors import EverwriteError
+from everwrite.replica.log.updated_keys import user_changes_in
 
 __all__ = ["KEYS_MAX", "Account", "Missed", "Phase", "Write"]
 
@@ -29,10 +30,6 @@ KEYS_BYTES_MAX: Final = 1 << 20
 NOTICE_SECONDS: Final = 5.0
 # A region that is heard, but doesn't say how far its logs go: it may be that this one has no way there itself.
 WORD_SECONDS: Final = 600.0
-
-_DOT: Final = struct.Struct("<QQ")
-_KEY_AT: Final = 1 + _DOT.size + 8
-_USERS: Final = 2
 
 
 class Phase(enum.Enum):
@@ -124,10 +121,10 @@ class Account:
             found = decode_batch(batch)
             writes = [
                 write
-                for write in (_written(found.body) if found.kind in (CHANGES, SELECTED) else ())
+                for write in starmap(Write, user_changes_in(found.body) if found.kind in (CHANGES, SELECTED) else ())
                 if write.timestamp < end and self._is_new(write.origin, write.timestamp)
             ]
-        except EverwriteError, IndexError, TypeError, ValueError, struct.error:
+        except EverwriteError, IndexError, TypeError, ValueError:
             return  # malformed: the store refuses it
         if found.kind in (CHANGES, SELECTED):
             if missed.phase is Phase.ARRIVING:
@@ -189,34 +186,3 @@ class Account:
 def _spans(batch: bytes) -> Any:
     """The spans of a batch, without a look at its body: while a region is away every batch comes by here."""
     return msgpack.unpackb(memoryview(batch)[:-4])[2]
-
-
-def _written(body: bytes) -> Iterator[Write]:
-    """The changes of users' keys in the body of a batch (see docs/internals/formats/batch.md)."""
-    for group in _slices(memoryview(body)):
-        for change in _slices(group):
-            origin, timestamp = _DOT.unpack_from(change, 1)
-            key, _ = _slice(change, _KEY_AT)
-            # Whole states, which a change may need, have no dot.
-            if timestamp and key[0] == _USERS:
-                yield Write(bytes(key[1:]), origin, timestamp)
-
-
-def _slices(data: memoryview) -> Iterator[memoryview]:
-    at = 0
-    while at < len(data):
-        piece, at = _slice(data, at)
-        yield piece
-
-
-def _slice(data: memoryview, at: int) -> tuple[memoryview, int]:
-    """What stands at `at` behind its length, a varint, and where it ends. Raises IndexError."""
-    size = 0
-    for shift in range(0, 35, 7):
-        byte, at = data[at], at + 1
-        size |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            break
-    if at + size > len(data):
-        raise IndexError("a slice ends behind its data")
-    return data[at : at + size], at + size

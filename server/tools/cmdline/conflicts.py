@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import sys
 from pathlib import Path
@@ -13,13 +12,14 @@ import click
 
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.tools.cmdline.support.expelled import expelled_options, recover
+from everwrite.server.tools.cmdline.support.lost_writes import bytes_of
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option, refuse_options, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
 )
-from everwrite.server.tools.cmdline.support.unreplicated import show_unreplicated
+from everwrite.server.tools.cmdline.support.unreplicated import VOID_RULES, show_unreplicated
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import columns, escape
@@ -27,7 +27,6 @@ from everwrite.util.terminal import columns, escape
 __all__ = ["bucket", "conflicts", "why"]
 
 VALUE_SHOWN = 60
-VOID_RULES = ("lost", "doubtful", "rollback", "override")
 RULES = ("lww", "type", "expiry", "replace", "delete", *VOID_RULES)
 # The rules whose losers are whole keys, with what has won.
 WHOLE_KEY_RULES = {"replace": "a replacement", **dict.fromkeys(VOID_RULES, "a new leader"), "override": "a rewrite"}
@@ -124,7 +123,7 @@ def _find(address: str, **filters: Any) -> Any:
 
 @conflicts.command("list")
 @_filters
-@click.option("--unreplicated", is_flag=True, help="List the writes that failed regions had not replicated.")
+@click.option("--unreplicated", is_flag=True, help="List what failed regions and leaders had not replicated.")
 @expelled_options
 @node_option
 @output_option
@@ -142,12 +141,15 @@ def show_conflicts(
     By default, the newest entries of the node's conflict journal: writes that lost to a concurrent write, or that a new
     leader discarded.
 
-    With --unreplicated, each region's last outage with the writes that arrived late, then all writes that a takeover
-    or the failover of a home has set aside. They are known once the failed region is back. With --output json, each
-    line is an object whose `kind` is `outage` or `set_aside`.
+    With --unreplicated, each region's last outage with the writes that arrived late (`missed`), those that a new leader
+    has discarded (`void`), and those that a takeover or the failover of a home has set aside (`set_aside`). They are
+    known once the failed region is back.
 
-    With --expelled and --into, the writes that only the data directories of an expelled region have. It needs no
-    running node, and shows each key's value now and with these writes.
+    With --expelled and --into, the writes that only the data directories of an expelled region have (`expelled`). It
+    needs no running node, and shows each key's value now and with these writes.
+
+    With either and --output json, each line is an `outage`, or a write with its `kind`, `database`, `key`, `type`,
+    `region` and `at_ms`.
     """
     if expelled or into or incomplete:
         refuse_options("--expelled", *filters, "unreplicated", "address")
@@ -354,11 +356,9 @@ def _explanation(found: Any) -> list[str]:
 
 def _bytes(shown: Any) -> bytes:
     """The bytes that `bodies.shown_bytes` has shown whole. Raises ConfigError when they weren't."""
-    if "text" in shown:
-        return str(shown["text"]).encode()
-    if "base64" in shown:
-        return base64.b64decode(shown["base64"])
-    raise ConfigError(f"a value of {shown.get('bytes')} bytes is too large to show in full")
+    if (value := bytes_of(shown)) is None:
+        raise ConfigError(f"a value of {shown.get('bytes')} bytes is too large to show in full")
+    return value
 
 
 def _shown(value: Any) -> str:

@@ -108,7 +108,10 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
         lab.control("kill", THIRD)
         stores = f"--expelled={old}", f"--into={new}"
         shown = everwrite("conflicts", "list", *stores, cwd=lab.folder).stdout
-        assert "alone: nothing -> 'nobody knows'\ncount: '2' -> '7'\n2 keys to write" in shown
+        assert (
+            """  "alone" (string): nothing -> 'nobody knows'\n  "count" (string): '2' -> '7'\n2 keys to write"""
+            in shown
+        )
         assert "2 keys written" in everwrite("conflicts", "restore", *stores, cwd=lab.folder).stdout
         assert everwrite("conflicts", "list", *stores, cwd=lab.folder).stdout.startswith("0 keys to write")
         lab.control("start", THIRD)
@@ -165,7 +168,7 @@ def test_a_region_that_shares_its_keys_out_gives_up_what_each_node_has(tmp_path:
         assert "name the directories of all its nodes" in done.stderr
         expelled = [f"--expelled={folder}" for folder in old]
         written = everwrite("conflicts", "restore", *expelled, *into, cwd=tmp_path).stdout
-        assert "key:0: '110' -> '111'\n" in written
+        assert """  "key:0" (string): '110' -> '111'\n""" in written
         assert "40 keys written, 0 to resolve manually" in written
         there.start()
         shown = [b"111", *[b"11"] * 39, *[None] * 20]

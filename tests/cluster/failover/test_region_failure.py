@@ -116,8 +116,8 @@ def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> 
         lab.heal()
 
         def complete() -> Any:
-            found = json.loads(unreplicated(lab, "--output=json"))
-            return found["state"] == "complete" and found
+            found, *writes = map(json.loads, unreplicated(lab, "--output=json").splitlines())
+            return found["state"] == "complete" and found | {"keys": [w for w in writes if w["kind"] == "missed"]}
 
         found = eventually(complete, seconds=90, what="all of it has come")
         expected = [key for key in lacking if written_ms(lab, key) < found["ended_ms"]]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from everwrite.server.tools.cmdline.support.options import echo_line
+from everwrite.server.tools.cmdline.support.lost_writes import Listing, LostWrite, name_of
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -59,17 +58,12 @@ def recover(expelled: Sequence[Path], into: Sequence[Path], output: str, *, repl
         for path, store in zip(into, stores, strict=True):
             _check_caught_up(others, store, path, incomplete=incomplete)
         found = (write_anew if replay else additions)(_parts(others), _parts(stores), incomplete=incomplete)
-        if output == "json":
-            for addition in found:
-                click.echo(json.dumps(_as_json(addition)))
-            return
-        written = left = 0
+        listing, left = Listing(output), 0
         for addition in found:
-            echo_line(_line(addition))
-            written += not addition.by_hand
+            listing.add(_lost_write(addition))
             left += bool(addition.by_hand)
     state = "written" if replay else "to write with `everwrite conflicts restore`"
-    click.echo(f"{plural(written, 'key')} {state}, {left} to resolve manually")
+    listing.note(f"{plural(listing.counts['expelled'] - left, 'key')} {state}, {left} to resolve manually")
 
 
 def _parts(stores: Sequence[Database]) -> list[Part]:
@@ -109,9 +103,15 @@ def _check_caught_up(others: Sequence[Database], store: Database, folder: Path, 
             )
 
 
-def _line(addition: Addition) -> str:
-    hint = f"  ({addition.by_hand})" if addition.by_hand else ""
-    return f"{_text(addition.key)}: {_summary(addition.now)} -> {_summary(addition.then)}{hint}"
+def _lost_write(addition: Addition) -> LostWrite:
+    sides = {"now": addition.now, "then": addition.then}
+    summary = " -> ".join(map(_summary, sides.values())) + (f"  ({addition.by_hand})" if addition.by_hand else "")
+    details: dict[str, Any] = {
+        name: {"type": side.kind, "value": _plain(side.value), "expires_at_ms": side.deadline_ms}
+        for name, side in sides.items()
+    }
+    details["by_hand"] = addition.by_hand or None
+    return LostWrite("expelled", *name_of(addition.key), addition.then.kind, None, None, summary, details)
 
 
 def _summary(shown: Shown) -> str:
@@ -123,33 +123,12 @@ def _summary(shown: Shown) -> str:
     return text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "..."
 
 
-def _as_json(addition: Addition) -> dict[str, Any]:
-    return {
-        "key": _text(addition.key),
-        "now": {
-            "type": addition.now.kind,
-            "value": _plain(addition.now.value),
-            "expires_at_ms": addition.now.deadline_ms,
-        },
-        "then": {
-            "type": addition.then.kind,
-            "value": _plain(addition.then.value),
-            "expires_at_ms": addition.then.deadline_ms,
-        },
-        "by_hand": addition.by_hand or None,
-    }
-
-
 def _plain(value: Any) -> Any:
     """A value as JSON has it: bytes that are no text with \\x.. in it."""
     if isinstance(value, bytes):
-        return _text(value)
+        return value.decode("utf-8", "backslashreplace")
     if isinstance(value, dict):
         return [[_plain(name), _plain(each)] for name, each in value.items()]
     if isinstance(value, set | tuple):
         return [_plain(each) for each in (sorted(value) if isinstance(value, set) else value)]
     return value
-
-
-def _text(value: bytes) -> str:
-    return value.decode("utf-8", "backslashreplace")

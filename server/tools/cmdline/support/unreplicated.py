@@ -1,8 +1,7 @@
-"""The writes that a failed region had not replicated: those that were set aside, and those that merged late."""
+"""Reads the missed, void and set-aside writes that a running cluster knows, for `conflicts list --unreplicated`."""
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Iterator
 from typing import Any, Final
@@ -10,59 +9,80 @@ from urllib.parse import urlencode
 
 import click
 
+from everwrite.server.tools.cmdline.support.lost_writes import Listing, LostWrite, bytes_of, name_of, quoted
 from everwrite.server.tools.cmdline.support.node_api import await_order, call_node
 from everwrite.server.tools.cmdline.support.options import echo_line, shown_time
 from everwrite.util.quantities import plural
 
-__all__ = ["instance_name", "show_unreplicated"]
+__all__ = ["VOID_RULES", "instance_name", "show_unreplicated"]
 
-KEYS_SHOWN: Final = 20
+VOID_RULES: Final = ("lost", "doubtful", "rollback", "override")
+MISSED_SHOWN: Final = 20  # of an outage, as text
+VOID_SHOWN: Final = 1000  # of a rule
 
 
 def show_unreplicated(address: str, output: str, *, region: str | None, prefix: str | None) -> None:
-    """Print the outages that a node has seen, then the set-aside writes of every database; as JSON, one per line."""
-    start = (prefix or "").encode()
-    outages = [each for each in call_node(address, "GET", "/v1/regions/missed") if region in (None, each["region"])]
-    for outage in outages:
-        outage["keys"] = [each for each in outage["keys"] if _has_prefix(each["key"], start)]
-        if output == "json":
-            click.echo(json.dumps({"kind": "outage", **outage}))
-        else:
-            _show_outage(outage)
-    count, away = 0, set[str]()
+    """Print the outages that a node has seen, the void writes in its journal, and every database's set-aside writes."""
+    listing, away = Listing(output, (prefix or "").encode()), set[str]()
+    filters = {"region": region, "prefix": prefix}
+    for outage in call_node(address, "GET", "/v1/regions/missed"):
+        if region in (None, outage["region"]):
+            _show_outage(listing, outage)
+    for rule in VOID_RULES:
+        query = {"rule": rule, "limit": VOID_SHOWN} | {name: each for name, each in filters.items() if each}
+        _show_void(listing, rule, call_node(address, "GET", f"/v1/conflicts?{urlencode(query)}"))
     for instance in await_order(address, "GET", "/v1/databases"):
         number, of = instance["database"], instance["region"]
         writers = sorted({each["written_by"] for each in instance["sealed"] if region in (None, each["written_by"])})
         if not writers:
             continue
-        if output != "json":
-            discard = f"`everwrite database discard {number} {of or ''}".rstrip() + "`"
-            echo_line(f"{instance_name(instance)}: set aside from {', '.join(writers)}, until {discard}")
+        discard = f"`everwrite database discard {number} {of or ''}".rstrip() + "`"
+        listing.heading(f"{instance_name(instance)}: set aside from {', '.join(writers)}, until {discard}", number)
         for write in _set_aside(address, number, of, away):
-            if write["written_by"] in writers and _has_prefix(write["key"], start):
-                count += 1
-                _show_write({"kind": "set_aside", "instance": of, **write}, number, output)
+            if write["written_by"] in writers:
+                _show_set_aside(listing, {"instance": of, **write})
     more = f"; more may arrive from {', '.join(sorted(away))}" if away else ""
-    echo_line(f"{plural(count, 'key')} with writes that were set aside{more}", err=True)
+    echo_line(f"{plural(listing.counts['set_aside'], 'key')} with writes that were set aside{more}", err=True)
 
 
-def _show_outage(found: Any) -> None:
+def _show_outage(listing: Listing, found: Any) -> None:
     """Print an entry of /v1/regions/missed."""
     name, count, bound = found["region"], found["writes"], "" if found["exact"] else "at least "
     writes_have = bound + plural(count, "unreplicated write has", "unreplicated writes have")
-    ended = f"{name} failed at {shown_time(found['ended_ms'])}"
     state = {
         "away": "its unreplicated writes will be known when it recovers",
         "arriving": f"{writes_have} arrived so far, and more may follow",
         "complete": f"{writes_have} now arrived" if count or bound else "all writes were replicated",
         "given up": f"it was expelled; {bound}{plural(count, 'write')} had arrived late",
     }[found["state"]]
-    echo_line(f"{ended}: {state}")
-    for each in found["keys"][:KEYS_SHOWN]:
-        key = each["key"].get("text", each["key"])
-        echo_line(f"  {shown_time(each['at_ms'])} {each['node']} {key}")
-    if found["writes"] > KEYS_SHOWN:
-        echo_line(f"  ... {found['writes'] - KEYS_SHOWN} more, of which --output json shows some")
+    listing.heading(f"{name} failed at {shown_time(found['ended_ms'])}: {state}")
+    writes, shown = found.pop("keys"), 0
+    if listing.is_json:
+        click.echo(json.dumps({"kind": "outage", **found}))
+    for each in writes:
+        if shown == MISSED_SHOWN and not listing.is_json:
+            listing.note(f"  ... --output json shows the first {len(writes)}")
+            break
+        summary = f"written by {each['node']} at {shown_time(each['at_ms'])}"
+        shown += listing.add(LostWrite("missed", *_name_of(each["key"]), None, name, each["at_ms"], summary, each))
+
+
+def _show_void(listing: Listing, rule: str, entries: Any) -> None:
+    """Print the entries of /v1/conflicts that have one of the `VOID_RULES`."""
+    if entries:
+        listing.heading(f"discarded after a change of leader ({rule}), until `everwrite conflicts restore ID`")
+    for each in entries:
+        region, at_ms = each["loser"]["region"], each["loser"]["at_ms"]
+        summary = f"written at {shown_time(at_ms)}, ID {each['id']}"
+        details = {name: each[name] for name in ("id", "rule")}
+        listing.add(LostWrite("void", *_name_of(each["key"]), each["type"], region, at_ms, summary, details))
+    if len(entries) == VOID_SHOWN:
+        echo_line(f"`everwrite conflicts list --rule {rule} --until MS` shows older entries", err=True)
+
+
+def _name_of(shown: Any) -> tuple[int, Any]:
+    """`name_of` a stored key that a node has shown, perhaps only by its length."""
+    return (0, shown) if (stored := bytes_of(shown)) is None else name_of(stored)
 
 
 def instance_name(instance: Any) -> str:
@@ -82,30 +102,16 @@ def _set_aside(address: str, number: int, region: str | None, away: set[str]) ->
     away.update(page["unreachable"])
 
 
-def _show_write(write: Any, number: int, output: str) -> None:
-    if output == "json":
-        click.echo(json.dumps(write))
-        return
+def _show_set_aside(listing: Listing, found: Any) -> None:
+    """Print an entry of /v1/databases/unreplicated."""
     written, removed = (
-        " ".join("=".join(map(_text, element.values())) for element in write.get(name) or ())
+        " ".join("=".join(map(quoted, element.values())) for element in found.get(name) or ())
         for name in ("elements", "removed")
     )
-    values = "; ".join(filter(None, (written, removed and f"removed {removed}"))) or "only removals"
-    echo_line(f"  {_text(write['key'])} ({write['type']}{_where(write, number)}): {values}")
-    if applied := [_text(key["key"]) + _where(key, number) for key in write.get("applied_keys", ())]:
-        echo_line(f"    its transactions did take effect on {', '.join(applied)}")
-
-
-def _has_prefix(key: Any, prefix: bytes) -> bool:
-    if "text" in key:
-        return bool(key["text"].encode().startswith(prefix))
-    # A key that is too long to be shown may match.
-    return "base64" not in key or base64.b64decode(key["base64"]).startswith(prefix)
-
-
-def _where(key: Any, number: int) -> str:
-    return f" in database {key['database']}" if key.get("database", number) != number else ""
-
-
-def _text(shown: Any) -> str:
-    return json.dumps(shown["text"], ensure_ascii=False) if "text" in shown else f"base64:{shown['base64']}"
+    summary = "; ".join(filter(None, (written, removed and f"removed {removed}"))) or "only removals"
+    write = LostWrite(
+        "set_aside", found["database"], found["key"], found["type"], found["written_by"], found["at_ms"], summary, found
+    )
+    applied = [quoted(each["key"]) + listing.where(each["database"]) for each in found["applied_keys"]]
+    if listing.add(write) and applied:
+        listing.note(f"    its transactions did take effect on {', '.join(applied)}")

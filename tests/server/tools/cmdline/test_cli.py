@@ -242,7 +242,11 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
     with open_database(ew.folder / "store") as store:
         expel(store, "apac", {names[0]: "apac-0"})
     shown = [json.loads(line) for line in ew.output("conflicts", "list", *both, "--output=json").splitlines()]
-    assert [(each["key"], each["then"]["value"]) for each in shown] == [("s", ["a", "b"]), ("seen", 1), ("\\xff", "\0")]
+    assert [(each["key"], each["then"]["value"]) for each in shown] == [
+        ({"text": "s"}, ["a", "b"]),
+        ({"text": "seen"}, 1),
+        ({"base64": "/w=="}, "\0"),
+    ]
     assert ew.output("conflicts", "list", *both).endswith(
         "2 keys to write with `everwrite conflicts restore`, 1 to resolve manually\n"
     )
@@ -250,7 +254,7 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
     assert "give both" in ew.refusal(2, "conflicts", "restore", both[0])
     assert "cannot be combined with an argument" in ew.refusal(2, "conflicts", "restore", "ID", *both)
     assert "give an ID" in ew.refusal(2, "conflicts", "restore")
-    assert "s: nothing -> set of 2\n" in ew.output("conflicts", "restore", *both)
+    assert '  "s" (set): nothing -> set of 2\n' in ew.output("conflicts", "restore", *both)
     with open_database(ew.folder / "store") as store:
         assert (set(store.set(b"s")), store[b"\xff"]) == ({b"a", b"b"}, b"\0")
         # As the node of a region with more nodes than replicas leaves it.

@@ -2,12 +2,15 @@
 
 import json
 import re
+from operator import itemgetter
 
 import pytest
 from click.testing import CliRunner
 
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ServerError
 from everwrite.server.tools.cmdline.cli import cli
+from everwrite.util.json_bytes import shown_bytes
 from tests.support.doubles.fake_node import FakeMissed
 from tests.support.doubles.node_calls import answer_with
 
@@ -22,10 +25,15 @@ TAKEN = {
     "database": 1, "region": "apac", "served_by": "eu", "served_as": 9, "moving": False,
     "sealed": [{"written_by": "apac", "at_ms": AT_MS}],
 }  # fmt: skip
+VOID = {
+    "id": "1f", "key": shown_bytes(database_prefix(2) + b"job"), "rule": "lost", "type": "string",
+    "loser": {"region": "us", "at_ms": AT_MS},
+}  # fmt: skip
 
 
 def page(key, cursor):
     write = {"written_by": "apac", "key": {"text": key}, "type": "list", "elements": [{"value": {"text": "late"}}]}
+    write |= {"database": 1, "at_ms": AT_MS, "applied_keys": []}
     return {"writes": [write], "cursor": cursor, "unreachable": ["apac"]}
 
 
@@ -43,6 +51,8 @@ def answers(monkeypatch):
     def answer(_address, _method, path, _body=None):
         if isinstance(found.get(path), Exception):
             raise found[path]
+        if path.startswith("/v1/conflicts?"):
+            return [VOID] if "rule=lost" in path and "region=eu" not in path else []
         return FakeMissed().shown() if path == "/v1/regions/missed" else found[path]
 
     answer_with(monkeypatch, answer)
@@ -95,20 +105,29 @@ def test_ownership_shows_the_homes_although_the_keys_cannot_be_counted(answers):
 
 def test_unreplicated_writes_are_listed_without_naming_a_database(answers):
     done = run("conflicts list --unreplicated")
-    outage, *_, heading, first, second = done.stdout.splitlines()
+    outage, missed, discarded, void, heading, first, second = done.stdout.splitlines()
     assert outage.startswith("apac failed at ")
+    assert missed == '  "cart:7" (key): written by apac-0 at 2023-11-14 22:13:20.100+00:00'
+    assert discarded == "discarded after a change of leader (lost), until `everwrite conflicts restore ID`"
+    assert void == f'  "job" (string in database 2): written at {AT}, ID 1f'
     assert heading == "database 1 of apac: set aside from apac, until `everwrite database discard 1 apac`"
     assert (first, second) == ('  "jobs" (list): "late"', '  "mail" (list): "late"')
     assert done.stderr == "2 keys with writes that were set aside; more may arrive from apac\n"
 
 
+def test_unreplicated_writes_of_every_kind_have_the_same_fields(answers):
+    _, *writes = map(json.loads, run("conflicts list --unreplicated --output=json").stdout.splitlines())
+    assert [*map(itemgetter("kind", "database", "key", "type", "region", "at_ms"), writes)] == [
+        ("missed", 0, {"text": "cart:7"}, None, "apac", AT_MS - 23),
+        ("void", 2, {"text": "job"}, "string", "us", AT_MS),
+        ("set_aside", 1, {"text": "jobs"}, "list", "apac", AT_MS),
+        ("set_aside", 1, {"text": "mail"}, "list", "apac", AT_MS),
+    ]
+
+
 def test_unreplicated_writes_are_filtered(answers):
-    outage, write = map(json.loads, run("conflicts list --unreplicated --prefix=j --output=json").stdout.splitlines())
-    assert (outage["kind"], outage["keys"], write["kind"], write["key"]) == (
-        "outage",
-        [],
-        "set_aside",
-        {"text": "jobs"},
-    )
+    lines = run("conflicts list --unreplicated --prefix=j --output=json").stdout.splitlines()
+    found = [(each["kind"], each.get("key")) for each in map(json.loads, lines)]
+    assert found == [("outage", None), ("void", {"text": "job"}), ("set_aside", {"text": "jobs"})]
     assert run("conflicts list --unreplicated --region=eu").stdout == ""
     assert "cannot be combined with --rule" in run("conflicts list --unreplicated --rule=lww").stderr
