@@ -169,10 +169,11 @@ cdef struct TtlEntry:
     uint64_t cut            # the writes before this had expired there
     uint64_t basis          # its writer had seen the births of values up to this; after a later one it is stale
     int64_t spare           # the longer deadline that it has replaced, or 0; of a run: the deadline that it saw
-    bint is_run             # of a write to a key whose creation or TTL other replicas may lack; `since` dates that
-    bint counts             # of a run: the write is an increment
+    # A run belongs to a write to a key whose creation or TTL other replicas may lack, and `since` dates that. If it has
+    # a `cut`, its origin's writes from then on have joined the creation at `basis`.
+    bint is_run
+    uint64_t written        # of a run: its origin's newest write in a run that is no increment, or 0
     bint is_creation        # of the key, which has no TTL unless another entry replaces this one
-    bint is_window          # a TTL that came right after the creation
     bint is_evicted
     bint is_removal         # of the expired key
     bint follows_writes     # its writer had unstable writes of the key, which may survive a concurrent delete

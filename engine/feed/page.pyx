@@ -436,7 +436,7 @@ cdef bint _merges_lifetimes(const Head* head) noexcept:
     if head.has_register and not head.tombstone and newest_addition(head) < head.dot.timestamp:
         return False    # a SET is all that shows
     for i in range(head.record.count if head.record.count > 1 else 0):
-        if head.record.entries[i].cut:
+        if head.record.entries[i].cut and not head.record.entries[i].is_run:
             return True
     return head.lifetime.is_late or (head.record.count > 1 and head.lifetime.cut != 0)
 

@@ -50,8 +50,8 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
 # `content`: what a losing replacement or defeated origin, whose newest write is `loser`, wrote to the loaded key.
 cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice content) noexcept nogil
 cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noexcept nogil
-# A write of a path of the loaded JSON document has lost. Its value is its content; empty if that is too large.
-cdef int note_path(Keyspace keys, int kind, const Written* winner, const Written* loser) noexcept nogil
+# A write of a JSON path or a field of the loaded key has lost. Its value is its content; empty if that is too large.
+cdef int note_part(Keyspace keys, int rule, int kind, const Written* winner, const Written* loser) noexcept nogil
 # All that the loaded key holds is lost: to the override that is joined next, or to a TTL that its writers had missed.
 cdef int note_whole(Keyspace keys, int rule, Dot winner, Dot loser) noexcept nogil
 # Give the notes from offset `start` on their losers' expiry times. `held_ms` is the key's from before the change.

@@ -163,9 +163,9 @@ cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noe
     return _note(&keys.notes, buffer_slice(&keys.key), RULE_DELETE, KIND_STRING, keys.clock.now_ms(), &won, &lost)
 
 
-cdef int note_path(Keyspace keys, int kind, const Written* winner, const Written* loser) noexcept nogil:
+cdef int note_part(Keyspace keys, int rule, int kind, const Written* winner, const Written* loser) noexcept nogil:
     cdef bint cut = loser.value.size == 0
-    return _note(&keys.notes, buffer_slice(&keys.key), RULE_LWW, kind, keys.clock.now_ms(), winner, loser, cut)
+    return _note(&keys.notes, buffer_slice(&keys.key), rule, kind, keys.clock.now_ms(), winner, loser, cut)
 
 
 cdef int note_whole(Keyspace keys, int rule, Dot winner, Dot loser) noexcept nogil:

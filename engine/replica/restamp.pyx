@@ -303,7 +303,7 @@ cdef class Restamper:
         if 0 < entry.until < INT64_MAX:
             entry.until = self.deadline(entry.dot.timestamp, entry.until)
         entry.since, entry.basis = self.timestamp(0, entry.since), self.timestamp(0, entry.basis)
-        entry.cut = self.timestamp(0, entry.cut)
+        entry.cut, entry.written = self.timestamp(0, entry.cut), self.timestamp(0, entry.written)
         return self._dot(&entry.dot)
 
     cdef int _element(self, int kind, Slice stored) except -1:

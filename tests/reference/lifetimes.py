@@ -12,7 +12,7 @@ from math import inf
 
 Time = tuple[float, int]
 START: Time = (0, 0)
-WINDOW_DELAY_MS = 1000
+NEVER: Time = (inf, 0)
 CONDITIONS = {
     "": lambda old, new: True,
     "nx": lambda old, new: old == inf,
@@ -26,9 +26,13 @@ def after(time: Time) -> Time:
     return (time[0], time[1] + 1)
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Entry:
-    """`until` is infinite for PERSIST, and 0 unless the entry sets a TTL. `role` is then creation, run, or empty."""
+    """`until` is infinite for PERSIST, and 0 unless the entry sets a TTL. `role` is then creation, run, or empty.
+
+    The writes of a run's region from `joined` on belong to the creation at `basis`. `written` dates the newest that is
+    no increment.
+    """
 
     until: float = 0
     since: Time = START
@@ -36,11 +40,12 @@ class Entry:
     basis: Time = START
     spare: float = 0
     role: str = ""
-    is_window: bool = False
     follows_writes: bool = False
+    joined: Time = NEVER
+    written: Time = START
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Update:
     """`action` is set, delete, count, add, or empty if it writes nothing. `total`: when a count's total began."""
 
@@ -61,7 +66,7 @@ class Update:
         return has_register and self.time < born if self.entry.role == "creation" else self.entry.basis < born
 
 
-@dataclass
+@dataclass(slots=True)
 class Lifetime:
     deadline: float = 0
     since: Time = START
@@ -94,7 +99,7 @@ class View:
     """What a set of updates shows at a time."""
 
     def __init__(self, updates: set[Update], now_ms: int) -> None:
-        self.updates = updates
+        self.updates, self.now_ms = updates, now_ms
         removed = {gone for each in updates for gone in each.removes}
         replaced = {gone for each in updates for gone in each.replaces}
         self.entries = [each for each in updates - replaced if each.entry]
@@ -112,11 +117,12 @@ class View:
         fresh = [each for each in self.entries if each not in self.runs and each not in stale]
         begun = min((each.entry.since for each in fresh), default=START)
         start = max(born, begun) if born == self.born else born
-        old = last_lifetime(stale, Lifetime())
+        old = last_lifetime(stale, Lifetime()) if stale else Lifetime()
         old_cut = min(old.end if START < old.end <= start else old.cut, start)
         permanent = [each for each in fresh if each.entry.role == "creation" and not _is_renewed(each.entry, fresh)]
         self.life = life = last_lifetime(fresh, Lifetime(since=born, cut=old_cut), permanent)
-        self.expired_creations = _expired_creations(fresh, stale, life, now_ms)
+        self.creations = {each.time: each.region for each in self.entries if each.entry.role == "creation"}
+        self.outlasted, self.outlasted_survivors = _outlasted(fresh, stale, life)
         if life.deadline and self.register not in self.writes:
             for each in sorted(stale, key=_time):
                 if each.entry.follows_writes and each.entry.until > life.deadline:
@@ -135,8 +141,7 @@ class View:
         life = self.life
         runs = [each for each in self.runs if each.time >= life.end]
         spare = max([spare, *(each.entry.spare for each in runs)])
-        has_window = any(each.entry.is_window for each in self.entries)
-        end_too = any(has_window or each.action == "count" for each in runs)
+        end_too = runs and all(each.entry.written < life.end for each in runs)
         if life.deadline and newest >= life.end and ((spare, 0) > newest or not end_too):
             life.cut = life.since = life.end
             life.deadline, life.spare, self.is_late = spare if (spare, 0) > newest else 0, 0, True
@@ -146,10 +151,25 @@ class View:
         total = (each for each in self.writes if each.action == "count" and each.total == write.total)
         return max(map(_time, total)) if write.action == "count" else write.time
 
+    def permanent_from(self, region: int) -> Time:
+        """From when on a region's writes belong to a creation."""
+        created = (time for time, creator in self.creations.items() if creator == region)
+        runs = (each.entry for each in self.runs if each.region == region)
+        return min([NEVER, *created, *(run.joined for run in runs if run.basis in self.creations)])
+
     def collect(self) -> View:
         """Take from `shown` what garbage collection removes of expired creations that a permanent one outlasts."""
-        for region, upto in self.expired_creations:
-            self.shown = [each for each in self.shown if each.region != region or self.written_at(each) > upto]
+        ends = [_end(each.entry) for each in self.outlasted]
+        if any(_end(each.entry)[0] > self.now_ms for each in self.outlasted + self.outlasted_survivors):
+            return self
+
+        def has_ended(write: Update) -> bool:
+            time = self.written_at(write)
+            if any(each.region == write.region and time <= each.time for each in self.outlasted_survivors):
+                return True
+            return time < min(max(ends, default=START), self.permanent_from(write.region))
+
+        self.shown = [each for each in self.shown if not has_ended(each)]
         return self
 
     def value(self) -> dict[str, str] | str | None:
@@ -170,14 +190,19 @@ def _is_renewed(creation: Entry, entries: list[Update]) -> bool:
     return any(each.entry.since < creation.cut < (each.entry.until, 0) for each in entries)
 
 
-def _expired_creations(fresh: list[Update], stale: list[Update], life: Lifetime, now_ms: int) -> list[tuple[int, Time]]:
-    """The regions whose writes a key without a TTL has outlasted, each with the time of the last such write."""
-    outlasted = [each for each in fresh if each.entry.since >= life.since]
-    outlasted = [each for each in outlasted if each.entry.until or each.entry.cut > life.since]
-    outlasted += [each for each in stale if each.entry.follows_writes]
-    if life.deadline != inf or any((each.entry.until or each.entry.cut[0]) > now_ms for each in outlasted):
-        return []
-    return [(each.region, each.time if each.entry.until else each.entry.cut) for each in outlasted]
+def _outlasted(fresh: list[Update], stale: list[Update], life: Lifetime) -> tuple[list[Update], list[Update]]:
+    """The TTLs that a creation outlasts: those for its lifetime, and those for the survivors of a delete."""
+    if life.deadline != inf:
+        return [], []
+    own = [
+        each for each in fresh if each.entry.since >= life.since and (each.entry.until or each.entry.cut > life.since)
+    ]
+    survivors = [each for each in stale if each.entry.follows_writes]
+    return ([], []) if any(each.entry.until == inf for each in own + survivors) else (own, survivors)
+
+
+def _end(entry: Entry) -> Time:
+    return (entry.until, 0) if entry.until else entry.cut
 
 
 def _time(update: Update) -> Time:
@@ -205,14 +230,12 @@ class Replica:
         life = view.life
         before = 0 if view.deadline == inf else view.deadline
         spare = max(before, life.spare)
-        recent = (each.entry for each in view.entries if update.time[0] - each.time[0] < WINDOW_DELAY_MS)
-        is_window = until != inf and any(each.role == "creation" or each.is_window for each in recent)
         since = min(life.since if life.since > START else min(map(view.written_at, view.shown)), entry.since)
         own = [each for each in self.updates if each.region == self.region and not each.is_stable]
         last = max(own, key=_time, default=None)
         follows = bool(last) and (last not in view.entries or not last.entry.until or last.entry.follows_writes)
         spare = spare if spare > until else 0
-        update.entry = Entry(until, since, entry.cut, entry.basis, spare, "", is_window, follows)
+        update.entry = Entry(until, since, entry.cut, entry.basis, spare, "", follows)
         update.replaces = set(view.entries)
 
     def _pexpire(self, view, update, entry, milliseconds, condition=""):
@@ -222,7 +245,8 @@ class Replica:
         return self._give_ttl(view, update, entry, until)
 
     def _persist(self, view, update, entry):
-        return bool(view.shown) and view.deadline != inf and self._give_ttl(view, update, entry, inf)
+        has_ttl = view.deadline != inf or bool(view.outlasted or view.outlasted_survivors)
+        return bool(view.shown) and has_ttl and self._give_ttl(view, update, entry, inf)
 
     def _set(self, view, update, entry, value, option="", milliseconds=0):
         update.action, update.value, update.removes = "set", value, set(view.writes)
@@ -246,9 +270,11 @@ class Replica:
         update.action, update.removes = "delete", set(view.writes)
         if view.deadline != inf and not _takes_updates(view):
             update.replaces, update.born = set(view.entries), update.time
-        elif view.deadline == inf and any(each.entry.role == "creation" for each in view.entries):
-            if any(each.entry.until for each in view.entries):
-                return
+        else:
+            self._drop_creations(view, update, entry)
+
+    def _drop_creations(self, view, update, entry):
+        if view.deadline == inf and view.creations and not any(each.entry.until for each in view.entries):
             update.replaces = set(view.entries)
             update.entry = replace(entry, since=view.life.since) if entry.cut > START else None
 
@@ -267,22 +293,45 @@ class Replica:
         return None
 
     def _update(self, view, update):
-        """A write that builds on another region's unstable creation or TTL says so in a run."""
+        """A write that builds on an unstable creation or TTL, or on one that outlasts another, says so in a run."""
         life, has_ttl = view.life, view.deadline != inf
         stable = max((each.time for each in self.updates if each.is_stable), default=START)
-        bases = [each for each in view.entries if (each.entry.until if has_ttl else each.entry.role == "creation")]
-        if view.register in view.shown and view.register.region != self.region and not has_ttl:
-            bases.append(view.register)
-        awaited = max([START, *(each.time for each in bases), *(each.entry.since for each in view.runs)])
-        if awaited > stable and (life.region != self.region or life.end == START or view.is_late):
-            update.entry = Entry(since=awaited, spare=view.deadline if has_ttl else 0, role="run")
+        if has_ttl:
+            bases = [each.time for each in view.entries if each.entry.until]
+        else:
+            counts = update.action == "count"
+            bases = [time for time, creator in view.creations.items() if counts or creator != self.region]
+            bases += [view.register.time] if view.register in view.shown else []
+        awaited = max([START, *bases, *(each.entry.since for each in view.runs)])
+        if awaited > stable and (life.region != self.region or not has_ttl or view.is_late):
+            update.entry = self._run(view, update, awaited)
+        elif (view.outlasted or view.outlasted_survivors) and view.permanent_from(self.region) == NEVER:
+            update.entry = self._run(view, update, max(view.creations))
         elif not has_ttl and all(each.is_stable and each.entry.role for each in view.entries):
             update.replaces = set(view.entries)
+
+    def _run(self, view, update, awaited):
+        before = next((each.entry for each in view.runs if each.region == self.region), None)
+        created = max((time for time, creator in view.creations.items() if creator == self.region), default=None)
+        previous = max((each.time for each in self.updates if each.region == self.region), default=START)
+        written = before.written if before else previous if created and created < previous else START
+        run = Entry(since=awaited, role="run", written=written if update.action == "count" else update.time)
+        if view.deadline != inf:
+            return replace(run, spare=view.deadline)
+        reported = [each.entry.basis for each in view.runs if each.entry.joined < NEVER]
+        if created or not (view.creations or reported):
+            return run
+        joined, basis = update.time, max(view.creations or reported)
+        if before and before.joined < NEVER and before.basis in view.creations:
+            joined, basis = before.joined, before.basis
+        elif before and not (view.outlasted or view.outlasted_survivors):
+            joined = min(joined, before.joined)
+        return replace(run, joined=joined, basis=basis)
 
     def _incrby(self, view, update, entry, amount):
         update.action, update.value = "count", amount
         self._add(view, update, entry)
-        if view.register in view.shown and not view.register.keeps_ttl:
+        if view.shown and view.register in view.writes and not view.register.keeps_ttl:
             update.born = view.register.time
         own = [each for each in view.writes if each.action == "count" and each.region == self.region]
         last = max(own, key=_time, default=None)
@@ -298,6 +347,8 @@ class Replica:
 
     def _hdel(self, view, update, entry, name):
         update.removes = {each for each in view.shown if each.name == name}
+        if update.removes == set(view.shown):
+            self._drop_creations(view, update, entry)
         return bool(update.removes)
 
     _sadd, _srem = _hset, _hdel

@@ -50,7 +50,7 @@ class Cluster:
 
 
 def limiter_ends(cluster, request):
-    """Each request sets the TTL only if it creates the key, and other regions act in between."""
+    """A counter's TTL is set only by the request that creates it, and other regions act in between."""
     for replica in cluster.steps(12):
         if cluster.draw.random() < 0.15:
             cluster.run(replica, "del k")
@@ -61,6 +61,8 @@ def limiter_ends(cluster, request):
             for _ in range(cluster.draw.randrange(3)):
                 cluster.maybe_deliver()
             cluster.run(replica, f"pexpire k {WINDOW_MS}")
+        elif not request.startswith("incrby"):
+            cluster.run(replica, f"pexpire k {WINDOW_MS} nx")
     return not cluster.merged(WINDOW_MS).shown
 
 

@@ -9,7 +9,7 @@ Invariants: every TTL element has exactly one index entry, under its `ttl_deadli
 Thread safety: needs the keyspace's lock. Times are Unix ms, and negative results are a `Status`.
 """
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.state cimport Element, Head
 from everwrite.storage.lsm cimport Lsm
@@ -20,6 +20,15 @@ cdef enum FieldTtlFormat:
     # Of a write with a basis: the expiry time, a byte of flags, and the basis. Any other has its own timestamp as that.
     FIELD_TTL_BYTES = 17
     FIELD_PERSISTS = 1      # the field has no TTL. The time is that of the TTL before, when the element can go.
+    FIELD_CONTINUES = 2     # it is for no new value, so it competes in length with those that have a lower basis
+
+
+cdef struct FieldTtl:
+    # What the writes of a TTL element amount to.
+    int64_t deadline
+    uint64_t basis
+    int flags
+    uint64_t origin         # breaks a tie with the value's timestamp, for a write without a basis
 
 
 cdef inline bint fields_due(const Head* head, int64_t now_ms) noexcept nogil:
@@ -27,6 +36,7 @@ cdef inline bint fields_due(const Head* head, int64_t now_ms) noexcept nogil:
     return 0 < head.field_deadline <= now_ms
 
 
+cdef FieldTtl resolve_field_ttl(const Element* ttl) noexcept nogil
 cdef int64_t ttl_deadline(const Element* ttl) noexcept nogil  # of a TTL element; 0: it has no write
 # The expiry time that applies to `field`, the element `name` of the map `key`; 0: none, or the field is not live.
 cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil

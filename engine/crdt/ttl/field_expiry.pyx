@@ -1,6 +1,6 @@
 """The expiry times of fields; see field_expiry.pxd."""
 
-from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t
 
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport find_element
@@ -37,34 +37,25 @@ cdef void _release(Lookup* lookup) noexcept nogil:
     element_free(&lookup.element)
 
 
-cdef struct FieldTtl:
-    # What the writes of a TTL element amount to.
-    int64_t deadline
-    uint64_t basis
-    bint persists
-    uint64_t origin     # breaks a tie with the value's timestamp, for a write without a basis
-
-
-cdef FieldTtl _resolve_ttl(const Element* ttl) noexcept nogil:
-    cdef FieldTtl held = FieldTtl(0, 0, False, 0), given
+cdef FieldTtl resolve_field_ttl(const Element* ttl) noexcept nogil:
+    cdef FieldTtl held = FieldTtl(0, 0, 0, 0), given
     cdef Slice value
     cdef int condition
     cdef size_t i
     for i in range(ttl.size):
         value = ttl.dots[i].value
         if value.size < 8:
-            return FieldTtl(0, 0, False, 0)
+            return FieldTtl(0, 0, 0, 0)
         # Another store may have sent any number.
-        given.deadline, given.persists = max(<int64_t>load_u64(value.data), <int64_t>1), False
+        given.deadline, given.flags = max(<int64_t>load_u64(value.data), <int64_t>1), 0
         given.basis, given.origin = ttl.dots[i].dot.timestamp, ttl.dots[i].dot.origin
         condition = value.data[8] if i and value.size == 9 else 0
         if value.size == FIELD_TTL_BYTES:
-            given.basis, given.persists = load_u64(value.data + 9), value.data[8] == FIELD_PERSISTS
-            given.origin = UINT64_MAX
-            if given.basis < held.basis:
+            given.basis, given.flags, given.origin = load_u64(value.data + 9), value.data[8], UINT64_MAX
+            if given.basis == held.basis or (given.flags if given.basis > held.basis else held.flags) & FIELD_CONTINUES:
+                condition, given.basis, given.flags = IF_GREATER, max(given.basis, held.basis), given.flags | held.flags
+            elif given.basis < held.basis:
                 continue
-            if given.basis == held.basis:
-                condition, given.persists = IF_GREATER, given.persists or held.persists
         if condition and not (
             (condition == IF_GREATER and given.deadline > held.deadline)
             or (condition == IF_LESS and given.deadline < held.deadline)
@@ -75,7 +66,7 @@ cdef FieldTtl _resolve_ttl(const Element* ttl) noexcept nogil:
 
 
 cdef int64_t ttl_deadline(const Element* ttl) noexcept nogil:
-    return _resolve_ttl(ttl).deadline
+    return resolve_field_ttl(ttl).deadline
 
 
 cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil:
@@ -83,11 +74,11 @@ cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field
     if not element_live(field):
         return 0
     cdef int status = _look_up(&lookup, lsm, key, NULL, KIND_FIELD_TTL, name)
-    cdef FieldTtl ttl = _resolve_ttl(&lookup.element) if status > 0 else FieldTtl(status, 0, False, 0)
+    cdef FieldTtl ttl = resolve_field_ttl(&lookup.element) if status > 0 else FieldTtl(status, 0, 0, 0)
     _release(&lookup)
     if status > 0 and field.size and dot_compare(field.dots[field.size - 1].dot, Dot(ttl.origin, ttl.basis)) > 0:
         return 0
-    return 0 if ttl.persists else ttl.deadline
+    return 0 if ttl.flags & FIELD_PERSISTS else ttl.deadline
 
 
 cdef int64_t visible_until(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil:

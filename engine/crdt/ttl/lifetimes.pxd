@@ -45,7 +45,11 @@ cdef int join_lifetime(Head* mine, const Head* theirs) noexcept nogil    # befor
 
 cdef uint64_t newest_addition(const Head* head) noexcept nogil       # the timestamp of an element or increment
 cdef Dot lost_late_write(const Head* head) noexcept nogil            # the newest that ends with the TTL it missed, or 0
-cdef bint is_outlasted(const Head* head, const TtlEntry* entry) noexcept nogil    # see `Lifetime.outlasted`
+cdef bint has_creation_at(const Head* head, uint64_t timestamp) noexcept nogil
+# From which timestamp on an origin's writes belong to a creation; UINT64_MAX if none does.
+cdef uint64_t permanent_from(const Head* head, uint64_t origin) noexcept nogil
+# Up to which timestamp an origin's writes end at `Lifetime.outlasted`.
+cdef uint64_t outlasted_upto(const Head* head, uint64_t origin) noexcept nogil
 cdef uint64_t birth_of_value(const Head* head) noexcept nogil        # entries with a lower basis are stale
 # Derive the deadline and the cut, and hide the register and the increments before the cut. Decoding does this.
 cdef void resolve_lifetime(Head* head) noexcept nogil

@@ -1,6 +1,6 @@
 """TTL entries and the rule that reads them; see lifetimes.pxd."""
 
-from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport realloc
 from libc.string cimport memmove, memset
 
@@ -20,13 +20,12 @@ cdef enum EntryFlag:
     ENTRY_CUT = 8
     ENTRY_SPARE = 16
     # With an `until`:
-    ENTRY_WINDOW = 32
     ENTRY_FOLLOWS_WRITES = 64
     ENTRY_EVICTED = 128
     # Without, it has one of these roles or none:
     ENTRY_RUN = 32
     ENTRY_CREATION = 64
-    ENTRY_COUNTING_RUN = 96
+    ENTRY_COUNTING_RUN = 96     # `written` follows
     ENTRY_REMOVAL = 128
     ENTRY_ROLES = 224
 
@@ -51,9 +50,9 @@ cdef void get_ttl_entry(Reader* r, TtlEntry* entry, Dot dot) noexcept nogil:
     entry.cut = dot.timestamp - get_varint(r) if flags & ENTRY_CUT else 0
     entry.spare = <int64_t>((dot.timestamp >> 16) + get_varint(r)) if flags & ENTRY_SPARE else 0
     cdef int traits = flags if entry.until else 0, role = 0 if entry.until else flags & ENTRY_ROLES
-    entry.is_window, entry.is_evicted = traits & ENTRY_WINDOW != 0, traits & ENTRY_EVICTED != 0
-    entry.follows_writes = traits & ENTRY_FOLLOWS_WRITES != 0
-    entry.is_run, entry.counts = role == ENTRY_RUN or role == ENTRY_COUNTING_RUN, role == ENTRY_COUNTING_RUN
+    entry.follows_writes, entry.is_evicted = traits & ENTRY_FOLLOWS_WRITES != 0, traits & ENTRY_EVICTED != 0
+    entry.is_run = role == ENTRY_RUN or role == ENTRY_COUNTING_RUN
+    entry.written = get_varint(r) if role == ENTRY_COUNTING_RUN else dot.timestamp
     entry.is_creation, entry.is_removal = role == ENTRY_CREATION, role == ENTRY_REMOVAL
     r.failed |= entry.until < 0 or entry.spare < 0
 
@@ -62,9 +61,9 @@ cdef uint8_t _entry_flags(const TtlEntry* entry) noexcept nogil:
     return (
         ENTRY_UNTIL * (entry.until != 0) | ENTRY_BASIS * (entry.basis != entry.dot.timestamp)
         | ENTRY_SINCE * (entry.since != entry.dot.timestamp) | ENTRY_CUT * (entry.cut != 0)
-        | ENTRY_SPARE * (entry.spare != 0) | ENTRY_WINDOW * entry.is_window | ENTRY_EVICTED * entry.is_evicted
-        | ENTRY_FOLLOWS_WRITES * entry.follows_writes | ENTRY_RUN * entry.is_run | ENTRY_COUNTING_RUN * entry.counts
-        | ENTRY_CREATION * entry.is_creation | ENTRY_REMOVAL * entry.is_removal
+        | ENTRY_SPARE * (entry.spare != 0) | ENTRY_EVICTED * entry.is_evicted | ENTRY_REMOVAL * entry.is_removal
+        | ENTRY_FOLLOWS_WRITES * entry.follows_writes | ENTRY_CREATION * entry.is_creation
+        | (ENTRY_RUN if entry.written == entry.dot.timestamp else ENTRY_COUNTING_RUN) * entry.is_run
     )
 
 
@@ -82,6 +81,8 @@ cdef int put_ttl_entry(Buffer* into, const TtlEntry* entry) noexcept nogil:
         status = status or put_varint(into, timestamp - entry.cut)
     if flags & ENTRY_SPARE:
         status = status or put_varint(into, <uint64_t>entry.spare - (timestamp >> 16))
+    if entry.is_run and entry.written != timestamp:
+        status = status or put_varint(into, entry.written)
     return status
 
 
@@ -301,19 +302,18 @@ cdef void _spare_survivors(const Head* head, uint64_t born, Lifetime* life) noex
 cdef void _admit_late_writes(const Head* head, Lifetime* life, int64_t spare_ms) noexcept nogil:
     """Writes after the end of the last lifetime start another one, with the longer TTL that they may have seen."""
     cdef uint64_t newest = newest_addition(head)
-    cdef bint has_run = False, counts = False, has_window = False
+    cdef bint has_run = False, only_counts = True
     cdef const TtlEntry* entry
     cdef size_t i
     if life.deadline == 0 or newest < life.end or life.is_evicted:
         return
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        has_window |= entry.is_window
         if entry.is_run and entry.dot.timestamp >= life.end:
-            has_run, counts, spare_ms = True, counts or entry.counts, max(spare_ms, entry.spare)
+            has_run, only_counts, spare_ms = True, only_counts and entry.written < life.end, max(spare_ms, entry.spare)
     if timestamp_at(spare_ms) <= newest:
-        # A rate limiter sets its TTL once. Writes that saw its creation, but not that TTL, must not make it permanent.
-        if counts or (has_run and has_window):
+        # A rate limiter sets its TTL once. Increments that have missed it must not make the key permanent.
+        if has_run and only_counts:
             return
         spare_ms = 0
     life.cut, life.since, life.deadline, life.spare, life.is_late = life.end, life.end, spare_ms, 0, True
@@ -330,10 +330,47 @@ cdef Dot lost_late_write(const Head* head) noexcept nogil:
     return newest if newest_addition(head) >= head.lifetime.end else Dot(0, 0)
 
 
-cdef bint is_outlasted(const Head* head, const TtlEntry* entry) noexcept nogil:
+cdef bint _is_outlasted(const Head* head, const TtlEntry* entry) noexcept nogil:
     if _is_stale(head, entry, birth_of_value(head)):
         return entry.follows_writes
-    return entry.since >= head.lifetime.since and (entry.until != 0 or entry.cut > head.lifetime.since)
+    return not entry.is_run and entry.since >= head.lifetime.since and (entry.until or entry.cut > head.lifetime.since)
+
+
+cdef bint has_creation_at(const Head* head, uint64_t timestamp) noexcept nogil:
+    cdef size_t i
+    for i in range(head.record.count):
+        if head.record.entries[i].is_creation and head.record.entries[i].dot.timestamp == timestamp:
+            return True
+    return False
+
+
+cdef uint64_t permanent_from(const Head* head, uint64_t origin) noexcept nogil:
+    cdef uint64_t start = UINT64_MAX
+    cdef const TtlEntry* entry
+    cdef size_t i
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        if entry.dot.origin == origin and entry.is_creation:
+            start = min(start, entry.dot.timestamp)
+        elif entry.dot.origin == origin and entry.is_run and entry.cut and has_creation_at(head, entry.basis):
+            start = min(start, entry.cut)
+    return start
+
+
+cdef uint64_t outlasted_upto(const Head* head, uint64_t origin) noexcept nogil:
+    cdef uint64_t end = 1, survivors = 0
+    cdef const TtlEntry* entry
+    cdef size_t i
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        if not _is_outlasted(head, entry):
+            continue
+        if not _is_stale(head, entry, birth_of_value(head)):
+            end = max(end, timestamp_at(entry.until) or entry.cut)
+        elif entry.dot.origin == origin:
+            # The writes of a newer value need not name a creation, so a stale TTL ends only its own origin's.
+            survivors = entry.dot.timestamp
+    return max(survivors, min(end, permanent_from(head, origin)) - 1)
 
 
 cdef int64_t _outlasted_deadline(const Head* head) noexcept nogil:
@@ -343,7 +380,7 @@ cdef int64_t _outlasted_deadline(const Head* head) noexcept nogil:
     cdef size_t i
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        if is_outlasted(head, entry):
+        if _is_outlasted(head, entry):
             deadline = max(deadline, entry.until or <int64_t>(entry.cut >> 16))
     return 0 if deadline == INT64_MAX else deadline
 

@@ -10,7 +10,6 @@ Thread safety: needs the lock. Functions are about the loaded key, and return a 
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport Change
-from everwrite.crdt.clock cimport Dot
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
 
@@ -30,4 +29,4 @@ cdef int split_named(Keyspace keys, const Change* change, uint64_t cut, bint onl
 # Before the sweep with the state in `keys.theirs`: hide what that hides, so that equal writes meet in one element.
 cdef int align_with_state(Keyspace keys) noexcept nogil
 cdef int put_hidden_removals(Keyspace keys) noexcept nogil      # the parts of a delta that remove all hidden writes
-cdef int put_origin_removals(Keyspace keys, Dot upto) noexcept nogil    # those for one origin's, up to a timestamp
+cdef int put_outlasted_removals(Keyspace keys) noexcept nogil   # those for the writes that end at `Lifetime.outlasted`

@@ -7,15 +7,16 @@ from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, PART_ELEMENT, PART_FLOORS, Change, Part, part_next, put_clear, put_element_reset, put_floor_list,
     put_register_end,
 )
-from everwrite.crdt.clock cimport Dot, Vector
+from everwrite.crdt.clock cimport Dot, Vector, vector_free, vector_init, vector_raise
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport join_rows, keep_total
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
 from everwrite.crdt.state cimport (
-    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_SET, KIND_STRING, Element, ElementDot, Head, Row, earlier_total,
-    element_add_dot, element_clear, element_decode, element_encode, element_free, element_has_increments, element_init,
-    head_count, head_find, head_live_kinds, rows_find,
+    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_SET, KIND_STRING, ContextWalk, Element, ElementDot, Head, Row,
+    context_next, context_walk, earlier_total, element_add_dot, element_clear, element_decode, element_encode,
+    element_free, element_has_increments, element_init, head_count, head_find, head_is_fold, head_live_kinds, rows_find,
 )
+from everwrite.crdt.ttl.lifetimes cimport outlasted_upto
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport merge_element
@@ -220,12 +221,12 @@ cdef int align_with_state(Keyspace keys) noexcept nogil:
     return hide_writes(keys, cut) if cut > keys.head.lifetime.cut and head_count(&keys.theirs, KIND_HIDDEN) else 0
 
 
-cdef inline bint _is_among(const Row* row, Dot upto) noexcept nogil:
-    return row.floor < row.counter <= upto.timestamp and (upto.origin == 0 or row.origin == upto.origin)
+cdef inline bint _is_ended_total(const Head* head, const Row* row, uint64_t upto) noexcept nogil:
+    return row.floor < row.counter <= (upto or outlasted_upto(head, row.origin))
 
 
-cdef int _put_resets(Keyspace keys, int mask, Dot upto) noexcept nogil:
-    """The floors of the string and of these kinds, for one origin's increments up to a timestamp. Origin 0: for all."""
+cdef int _put_resets(Keyspace keys, int mask, uint64_t upto) noexcept nogil:
+    """The floors of the string and of these kinds, for the increments up to a timestamp; 0: for the outlasted ones."""
     cdef Element* element = &keys.element
     cdef Walk walk
     cdef Slice name
@@ -235,7 +236,7 @@ cdef int _put_resets(Keyspace keys, int mask, Dot upto) noexcept nogil:
     for i in range(keys.head.size):
         row = keys.head.rows[i]
         row.is_hidden = False
-        if _is_among(&row, upto):
+        if _is_ended_total(&keys.head, &row, upto):
             status = status or put_u8(&keys.delta, PART_FLOORS) or put_floor_list(&keys.delta, &row, 1)
     for kind in range(KIND_SET, KIND_HIDDEN + 1):
         if status or not (mask >> kind & 1 and TRAITS[kind].counters):
@@ -245,7 +246,7 @@ cdef int _put_resets(Keyspace keys, int mask, Dot upto) noexcept nogil:
         while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
             status = walk_element(&walk, keys.lsm, element)
             for i in range(element.row_count):
-                element.rows[i].is_hidden = not _is_among(&element.rows[i], upto)
+                element.rows[i].is_hidden = not _is_ended_total(&keys.head, &element.rows[i], upto)
             if status or not element_has_increments(element):
                 continue
             if kind == KIND_HIDDEN:
@@ -259,17 +260,27 @@ cdef int _put_resets(Keyspace keys, int mask, Dot upto) noexcept nogil:
 cdef int put_hidden_removals(Keyspace keys) noexcept nogil:
     cdef uint64_t upto = keys.head.lifetime.cut - 1
     cdef int mask = 1 << KIND_HIDDEN if head_count(&keys.head, KIND_HIDDEN) else 0
-    cdef int status = _put_resets(keys, mask, Dot(0, upto))
+    cdef int status = _put_resets(keys, mask, upto)
     return status if status or not mask else put_clear(&keys.delta, mask, &keys.head, keys.background(), upto)
 
 
-cdef int put_origin_removals(Keyspace keys, Dot upto) noexcept nogil:
+cdef int put_outlasted_removals(Keyspace keys) noexcept nogil:
     cdef const Head* head = &keys.head
-    cdef int mask = head_live_kinds(head)
-    cdef int status = _put_resets(keys, mask, upto)
-    cdef Vector context = Vector(&upto, 1, 1)
+    cdef int mask = head_live_kinds(head), status = _put_resets(keys, mask, 0)
+    cdef ContextWalk walk = context_walk(head, keys.background())
+    cdef Vector ended
     cdef Head nothing
+    cdef Dot seen
+    cdef uint64_t upto
     memset(&nothing, 0, sizeof(Head))
-    if head.has_register and not head.tombstone and head.dot.origin == upto.origin:
-        status = status or (put_register_end(&keys.delta, head) if head.dot.timestamp <= upto.timestamp else 0)
-    return status if status or not mask else put_clear(&keys.delta, mask, &nothing, &context)
+    vector_init(&ended)
+    while context_next(&walk, &seen):
+        if upto := min(seen.timestamp, outlasted_upto(head, seen.origin)):
+            status = status or min(vector_raise(&ended, seen.origin, upto), 0)
+    # A fold may include bits that stay.
+    if head.has_register and not (head.tombstone or head_is_fold(head)):
+        if head.dot.timestamp <= outlasted_upto(head, head.dot.origin):
+            status = status or put_register_end(&keys.delta, head)
+    status = status if status or not mask else put_clear(&keys.delta, mask, &nothing, &ended)
+    vector_free(&ended)
+    return status

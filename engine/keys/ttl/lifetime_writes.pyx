@@ -4,26 +4,27 @@ from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
-    ELEMENT_TOTAL, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY, PART_FLOORS,
-    PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, change_parse,
-    part_next, put_dot, put_register_end,
+    ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY,
+    PART_FLOORS, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part,
+    change_parse, part_next, put_dot, put_register_end,
 )
 from everwrite.crdt.clock cimport Dot, vector_covers
+from everwrite.crdt.digest cimport element_item, sum_subtract
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_STRING, SPACE_USER, TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_context,
+    KIND_BITS, KIND_STRING, SPACE_USER, TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, Sum, TtlEntry, head_context,
     head_count, head_deadline, head_evicted, head_hides_writes, head_kind, register_deadline, row_live, rows_find,
 )
 from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, is_outlasted, newest_addition,
-    put_ttl_entry, timestamp_at,
+    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, has_creation_at,
+    newest_addition, permanent_from, put_ttl_entry, timestamp_at,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport delta_begin, delta_end, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.hidden_writes cimport put_hidden_removals, put_origin_removals
+from everwrite.keys.ttl.hidden_writes cimport put_hidden_removals, put_outlasted_removals
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, put_slice, put_u8, put_varint, reader_of
 from everwrite.util.status cimport Status
@@ -31,7 +32,6 @@ from everwrite.util.status cimport Status
 cdef enum:
     EXPIRY_PART_BYTES = 9
     DATED_ELEMENTS_MAX = 32     # a larger collection counts as older than any TTL
-    WINDOW_DELAY_MS = 1000      # a TTL that follows the key's creation within this time is part of it
 
 
 cdef struct Intent:
@@ -44,6 +44,8 @@ cdef struct Intent:
     bint writes             # an element
     bint counts             # it increments the string or an element
     bint removes
+    int cleared             # a mask of kinds
+    size_t removed          # elements
     bint sets_sibling
     bint ends_ttl
     bint gives_ttl
@@ -115,9 +117,12 @@ cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
     intent.dot = change.dot
     while part_next(&r, &part) == 1:
         if part.tag == PART_ELEMENT:
-            intent.counts |= part.flags == ELEMENT_TOTAL
-            intent.writes |= part.flags != 0 and part.flags != ELEMENT_TOTAL
+            intent.counts |= part.flags & ELEMENT_TOTAL != 0
+            intent.writes |= part.flags & ELEMENT_WRITE != 0
+            intent.removed += part.flags == 0
             intent.sets_sibling |= part.flags != 0 and TRAITS[part.kind].replaced
+        elif part.tag == PART_CLEAR:
+            intent.cleared |= part.kind
         elif part.tag == PART_COUNTER:
             intent.counts = True
         elif part.tag == PART_EXPIRY:
@@ -213,9 +218,7 @@ cdef uint64_t _cut_of_expired(const Head* head, uint64_t timestamp) noexcept nog
 cdef void _plan_ttl(Keyspace keys, int64_t deadline, LifetimePlan* plan) noexcept nogil:
     """Give the current lifetime a deadline; 0: none."""
     cdef const Lifetime* life = &keys.head.lifetime
-    cdef const TtlEntry* seen
     cdef int64_t before = head_deadline(&keys.head)
-    cdef size_t i
     plan.actions |= REPLACES_ENTRIES | ADDS_ENTRY
     plan.entry.until = deadline or INT64_MAX
     if not _may_get_other_writers(keys):
@@ -226,10 +229,6 @@ cdef void _plan_ttl(Keyspace keys, int64_t deadline, LifetimePlan* plan) noexcep
     # Whoever misses this entry may go on writing under the longer TTL.
     if max(before, life.spare) > plan.entry.until:
         plan.entry.spare = max(before, life.spare)
-    for i in range(keys.head.record.count):
-        seen = &keys.head.record.entries[i]
-        if (seen.is_creation or seen.is_window) and deadline:
-            plan.entry.is_window |= (plan.entry.dot.timestamp - seen.dot.timestamp) >> 16 < WINDOW_DELAY_MS
 
 
 cdef void _plan_value(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
@@ -277,6 +276,23 @@ cdef void _plan_delete(Keyspace keys, const Intent* intent, LifetimePlan* plan) 
         _plan_start(keys, plan)
 
 
+cdef int _empties_key(Keyspace keys, const Change* change, const Intent* intent) noexcept nogil:
+    """Whether a delta that adds nothing removes the last elements."""
+    cdef int status, kind = head_kind(&keys.head)
+    cdef Reader r = reader_of(change.parts)
+    cdef Sum left = keys.head.sum
+    cdef Part part
+    if intent.cleared >> kind & 1 or not 0 < head_count(&keys.head, kind) <= intent.removed:
+        return intent.cleared >> kind & 1
+    # A command may name an element twice, so the count alone proves nothing.
+    while part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT:
+            if (status := keys.load_element(part.kind, part.name)) < 0:
+                return status
+            sum_subtract(&left, element_item(&keys.element, part.kind, part.name))
+    return left.low == 0 and left.high == 0
+
+
 cdef void _plan_removal(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
     """The removal of an expired key. Unless it is stable, concurrent updates must end with the key."""
     plan.actions, plan.removes_hidden = REPLACES_ENTRIES | ADDS_ENTRY, intent.removes
@@ -306,29 +322,68 @@ cdef void _plan_creation(Keyspace keys, const Intent* intent, LifetimePlan* plan
         plan.actions = REPLACES_ENTRIES
 
 
-cdef uint64_t _awaited_entry(Keyspace keys, uint64_t stable) noexcept nogil:
-    """The timestamp of another origin's creation or TTL that a write builds on, and that a replica may lack; or 0.
+cdef uint64_t _unrecorded_creation(Keyspace keys, uint64_t stable) noexcept nogil:
+    """The timestamp of an unstable creation without an entry, or 0: a SET, or one by a store that had no peer."""
+    cdef const Head* head = &keys.head
+    if head.has_register and not head.tombstone:
+        return 0 if _is_stable_dot(keys, head.dot) else head.dot.timestamp
+    # After its first write, this store goes by its own run.
+    if _is_node(keys) or not _is_stable_dot(keys, Dot(keys.own_origin, head_context(head, keys.own_origin))):
+        return 0
+    cdef uint64_t oldest = _oldest_write(keys)
+    return oldest if oldest > stable else 0
+
+
+cdef uint64_t _awaited_entry(Keyspace keys, const Intent* intent, uint64_t stable) noexcept nogil:
+    """The timestamp of a creation or TTL that a write builds on, and that a replica may lack; or 0.
 
     This store has all updates up to `stable`.
     """
     cdef const Head* head = &keys.head
     cdef const Lifetime* life = &head.lifetime
     cdef const TtlEntry* entry
-    cdef uint64_t awaited = 0
     cdef size_t i
-    # Every replica gets this origin's own entry before the write.
-    if life.dot.origin == keys.own_origin and life.end and not life.is_late:
+    # Every replica gets this origin's own TTL before the write.
+    if life.dot.origin == keys.own_origin and life.deadline and not life.is_late:
         return 0
-    # A SET that creates the key writes no entry.
-    if head.has_register and not (head.tombstone or life.deadline or _is_stable_dot(keys, head.dot)):
-        awaited = head.dot.timestamp if head.dot.origin != keys.own_origin else 0
+    cdef uint64_t awaited = 0 if head_deadline(head) else _unrecorded_creation(keys, stable)
     for i in range(head.record.count):
         entry = &head.record.entries[i]
         if entry.is_run:
             awaited = max(awaited, entry.since) if entry.since > stable else awaited
+        elif entry.dot.origin == keys.own_origin and entry.is_creation and intent.writes:
+            continue    # only a creator's increments can end with a TTL that it has missed
         elif (entry.until != 0 if life.deadline else entry.is_creation) and not _is_stable_dot(keys, entry.dot):
             awaited = max(awaited, entry.dot.timestamp)
     return awaited
+
+
+cdef void _plan_run(Keyspace keys, const Intent* intent, uint64_t awaited, LifetimePlan* plan) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef const TtlEntry* entry
+    cdef const TtlEntry* before = NULL
+    cdef TtlEntry* run = &plan.entry
+    cdef uint64_t creation = 0, own_creation = 0, reported = 0, previous = head_context(head, keys.own_origin)
+    cdef size_t i
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        if entry.is_creation:
+            creation = max(creation, entry.dot.timestamp)
+            own_creation = entry.dot.timestamp if entry.dot.origin == keys.own_origin else own_creation
+        elif entry.is_run:
+            reported = max(reported, entry.basis if entry.cut else 0)     # it may have overtaken its creation
+            before = entry if entry.dot.origin == keys.own_origin else before
+    plan.actions, run.is_run, run.spare = ADDS_ENTRY, True, head_deadline(head)
+    run.since, run.cut, run.basis, run.written = awaited or creation, 0, run.dot.timestamp, run.dot.timestamp
+    if not intent.writes:
+        run.written = before.written if before != NULL else previous if 0 < own_creation < previous else 0
+    if run.spare or own_creation or not (creation or reported):
+        return
+    run.cut, run.basis = run.dot.timestamp, creation or reported
+    if before != NULL and before.cut and has_creation_at(head, before.basis):
+        run.cut, run.basis = before.cut, before.basis
+    elif before != NULL and before.cut and not head.lifetime.outlasted:
+        run.cut = before.cut
 
 
 cdef bint _has_only_spent_entries(Keyspace keys) noexcept nogil:
@@ -337,7 +392,7 @@ cdef bint _has_only_spent_entries(Keyspace keys) noexcept nogil:
     cdef size_t i
     for i in range(keys.head.record.count):
         entry = &keys.head.record.entries[i]
-        if not ((entry.is_run or entry.is_creation) and entry.cut == 0 and _is_stable_dot(keys, entry.dot)):
+        if not ((entry.is_run or (entry.is_creation and entry.cut == 0)) and _is_stable_dot(keys, entry.dot)):
             return False
     return keys.head.record.count != 0 and not head_deadline(&keys.head)
 
@@ -350,15 +405,14 @@ cdef inline bint _has_unrecorded_birth(Keyspace keys) noexcept nogil:
 cdef void _plan_update(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
     """A write of a key that exists, which says nothing of the TTL."""
     cdef int64_t deadline = head_deadline(&keys.head)
-    cdef uint64_t awaited
     if deadline and keys.head.has_record and intent.dot.timestamp >= timestamp_at(deadline):
         _plan_ttl(keys, deadline, plan)     # or it would pass for a write that has missed the TTL
-    elif not (keys.head.record.count or (keys.head.has_register and has_other_writers(keys))):
         return
-    elif awaited := _awaited_entry(keys, stamp_basis(keys, buffer_slice(&keys.key), False)):
-        plan.actions, plan.entry.is_run, plan.entry.counts = ADDS_ENTRY, True, intent.counts and not intent.writes
-        plan.entry.since, plan.entry.spare = awaited, deadline
-        plan.entry.cut, plan.entry.basis = 0, intent.dot.timestamp
+    if not (keys.head.record.count or has_other_writers(keys)):
+        return
+    cdef uint64_t awaited = _awaited_entry(keys, intent, stamp_basis(keys, buffer_slice(&keys.key), False))
+    if awaited or (keys.head.lifetime.outlasted and permanent_from(&keys.head, keys.own_origin) == UINT64_MAX):
+        _plan_run(keys, intent, awaited, plan)
     elif _has_only_spent_entries(keys):
         plan.actions = REPLACES_ENTRIES
 
@@ -411,6 +465,7 @@ cdef int put_lifetime(Keyspace keys) noexcept nogil:
     if intent.is_finished:
         return Status.OK
     cdef bint adds = intent.sets or intent.writes or intent.counts
+    cdef int status = Status.OK
     memset(&plan, 0, sizeof(plan))
     plan.lists_entries, plan.entry.dot, plan.entry.cut = True, change.dot, head.lifetime.cut
     plan.entry.since = plan.entry.basis = change.dot.timestamp
@@ -432,12 +487,14 @@ cdef int put_lifetime(Keyspace keys) noexcept nogil:
         plan.entry.is_evicted = intent.evicts
     elif adds:
         _plan_update(keys, &intent, &plan)
+    elif _has_creation(head) and not head_deadline(head) and (status := _empties_key(keys, &change, &intent)) > 0:
+        _plan_delete(keys, &intent, &plan)
     if (intent.folds or (adds and not (intent.sets or intent.ends_ttl))) and _has_unrecorded_birth(keys):
         plan.born = max(plan.born, birth_of_value(head))
 
-    cdef int status = Status.OK
+    status = min(status, 0)
     if plan.removes_hidden and head_hides_writes(head):
-        status = _put_hidden_parts(keys, not (intent.sets or intent.deletes))
+        status = status or _put_hidden_parts(keys, not (intent.sets or intent.deletes))
     if plan.actions or plan.born or (head.has_record and intent.gives_ttl and not register_deadline(head)):
         status = status or _put_plan(keys, &plan)
     return status
@@ -453,20 +510,6 @@ cdef uint64_t _seen_births(Keyspace keys) noexcept nogil:
 cdef int _put_hidden_parts(Keyspace keys, bint with_register) noexcept nogil:
     cdef bint ends = with_register and keys.head.hides_register
     return (put_register_end(&keys.delta, &keys.head) if ends else <int>Status.OK) or put_hidden_removals(keys)
-
-
-cdef int _put_outlasted_parts(Keyspace keys, LifetimePlan* plan) noexcept nogil:
-    """Remove what each expired creation had written when it got its TTL. Later writes may have joined the other one."""
-    cdef const TtlEntry* entry
-    cdef int status = Status.OK
-    cdef size_t i
-    for i in range(keys.head.record.count):
-        entry = &keys.head.record.entries[i]
-        if is_outlasted(&keys.head, entry) and status == Status.OK:
-            status = put_origin_removals(keys, entry.dot if entry.until else Dot(entry.dot.origin, entry.cut - 1))
-    plan.lists_entries = True
-    _plan_start(keys, plan)
-    return status
 
 
 cdef void _plan_end_of_set(Keyspace keys, LifetimePlan* plan) noexcept nogil:
@@ -491,6 +534,9 @@ cdef int drop_expired_writes(Keyspace keys) noexcept nogil:
     plan.entry.since = plan.entry.basis = keys.clock.last
     if keys.head.hides_register:
         _plan_end_of_set(keys, &plan)
-    if status == Status.OK:
-        status = _put_hidden_parts(keys, True) if head_hides_writes(&keys.head) else _put_outlasted_parts(keys, &plan)
+    if head_hides_writes(&keys.head):
+        status = status or _put_hidden_parts(keys, True)
+    else:
+        plan.lists_entries, status = True, status or put_outlasted_removals(keys)
+        _plan_start(keys, &plan)
     return status or _put_plan(keys, &plan) or delta_end(keys)

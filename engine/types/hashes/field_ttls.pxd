@@ -15,12 +15,14 @@ cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadl
 cdef int load_field(Keyspace keys, Slice key, Slice field) noexcept nogil
 cdef int load_live_field(Keyspace keys, Slice field) noexcept nogil  # the same, of the loaded key
 # As `Keyspace.begin_as`, before an update of the fields names[0], names[step]...: first removes the expired ones,
-# with their TTLs. With `creates`, also removes the TTLs of absent ones, which a new field must not inherit.
+# with their TTLs. With `creates`, an increment starts absent ones anew, without an old or concurrent TTL.
 cdef int begin_fields(
     Keyspace keys, Slice key, const Slice* names, size_t count, size_t step, bint creates
 ) noexcept nogil
 # The part that replaces a field's TTL (0: removes it, if there is one). Overwrites `keys.element`.
 cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int bound=*) noexcept nogil
+# The part that gives a field's TTL to the value that this delta writes. Overwrites `keys.element`.
+cdef int put_kept_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms) noexcept nogil
 # The parts that remove a TTL that has run out, and the field if the TTL applies to it. Overwrites `keys.element`.
 # `is_stable`: no other replica can have concurrent updates of the field.
 cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil

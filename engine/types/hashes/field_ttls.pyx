@@ -9,7 +9,8 @@ from everwrite.crdt.ttl.field_ends cimport (
     FIELD_CUT_ORIGIN, FIELD_RUN_FRACTION, field_run_deadline, field_run_origin, is_field_end,
 )
 from everwrite.crdt.ttl.field_expiry cimport (
-    FIELD_PERSISTS, FIELD_TTL_BYTES, field_deadline, fields_due, next_indexed, walk_field_index,
+    FIELD_CONTINUES, FIELD_PERSISTS, FIELD_TTL_BYTES, FieldTtl, field_deadline, fields_due, next_indexed,
+    resolve_field_ttl, walk_field_index,
 )
 from everwrite.crdt.ttl.lifetimes cimport timestamp_at
 from everwrite.crdt.state cimport (
@@ -91,20 +92,37 @@ cdef int put_field_run(Keyspace keys, Slice field) noexcept nogil:
     return _put_run(keys, field, deadline)
 
 
-cdef int _put_shared_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int64_t current_ms) noexcept nogil:
-    """Give the loaded field a TTL, or none, in a form that merges with concurrent writes."""
-    cdef const Element* element = &keys.element
+cdef int _put_ttl_write(Keyspace keys, Slice field, int64_t time_ms, int flags, uint64_t written) noexcept nogil:
+    """A TTL in the form that merges with concurrent ones. `written` dates the field's value; 0: it only counts."""
     cdef uint8_t value[FIELD_TTL_BYTES]
+    cdef int status = keys.load_element(KIND_FIELD_TTL, field)
+    if status < 0:
+        return status
+    cdef FieldTtl held = resolve_field_ttl(&keys.element)
+    if written == 0 or (held.flags & FIELD_CONTINUES and held.basis >= written):
+        flags, written = flags | FIELD_CONTINUES, held.basis
+    store_u64(value, <uint64_t>time_ms)
+    value[8] = <uint8_t>flags
+    store_u64(&value[9], written)
+    return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE, slice_of(value, FIELD_TTL_BYTES), 0, True)
+
+
+cdef int _put_shared_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int64_t current_ms) noexcept nogil:
+    """Give the loaded field a TTL, or none."""
+    cdef const Element* element = &keys.element
+    cdef uint64_t written = element.dots[element.size - 1].dot.timestamp if element.size else 0
     cdef bint has_counted = False
     cdef size_t i
-    store_u64(value, <uint64_t>(deadline_ms or current_ms))
-    value[8] = 0 if deadline_ms else FIELD_PERSISTS
-    store_u64(&value[9], element.dots[element.size - 1].dot.timestamp if element.size else 0)
     for i in range(element.row_count):
         has_counted |= row_live(&element.rows[i]) and element.rows[i].origin >> 16 == keys.own_origin >> 16
     cdef int status = _put_run(keys, field, deadline_ms) if has_counted else Status.OK
-    status = status or min(keys.load_element(KIND_FIELD_TTL, field), 0)
-    return status or put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE, slice_of(value, FIELD_TTL_BYTES), 0, True)
+    return status or _put_ttl_write(keys, field, deadline_ms or current_ms, FIELD_PERSISTS * (not deadline_ms), written)
+
+
+cdef int put_kept_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms) noexcept nogil:
+    if deadline_ms and may_share_lifetimes(keys):
+        return _put_ttl_write(keys, field, deadline_ms, FIELD_CONTINUES, keys.clock.last)
+    return put_field_ttl(keys, field, deadline_ms)
 
 
 cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadline_ms, int bound=0) noexcept nogil:
@@ -194,7 +212,7 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
     return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, written, 0, True)
 
 
-cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
+cdef int _put_value_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
     if deadline > 0:
         deadline = _loaded_deadline(keys, field)
@@ -203,7 +221,16 @@ cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogi
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
         if not is_stable and shares_lifetimes(keys, keys.loaded_key()):
             status = status or _put_mark(keys, field, FIELD_CUT_ORIGIN, timestamp_at(deadline), 0)
-    return status or put_field_ttl(keys, field, 0)
+    return status
+
+
+cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
+    return _put_value_end(keys, field, is_stable) or put_field_ttl(keys, field, 0)
+
+
+cdef int _put_restart(Keyspace keys, Slice field) noexcept nogil:
+    """A counter has no value whose timestamp outdates concurrent TTLs, so it begins as with an HPERSIST."""
+    return _put_value_end(keys, field, False) or _put_ttl_write(keys, field, keys.clock.now_ms(), FIELD_PERSISTS, 0)
 
 
 cdef int _has_ended(Keyspace keys, Slice field, bint creates) noexcept nogil:
@@ -226,7 +253,10 @@ cdef int begin_fields(
             break
         status = _has_ended(keys, names[i * step], creates) if names[i * step].size <= <size_t>MAX_KEY else 0
         if status > 0:
-            status = delta_begin(keys) or put_field_end(keys, names[i * step], False) or delta_end(keys)
+            if creates and may_share_lifetimes(keys):
+                status = delta_begin(keys) or _put_restart(keys, names[i * step]) or delta_end(keys)
+            else:
+                status = delta_begin(keys) or put_field_end(keys, names[i * step], False) or delta_end(keys)
             kind = keys.begin_as(key, KIND_MAP)
         if status < 0:
             return status

@@ -3,13 +3,18 @@
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.join cimport Seen
-from everwrite.crdt.state cimport KIND_MAP, Element, ElementDot, element_decode
-from everwrite.crdt.ttl.field_expiry cimport FIELD_PERSISTS, FIELD_TTL_BYTES, put_field_index_key, ttl_deadline
+from everwrite.crdt.state cimport KIND_MAP, Element, ElementDot, element_decode, rows_sum, wide_t
+from everwrite.crdt.ttl.field_expiry cimport (
+    FIELD_CONTINUES, FIELD_PERSISTS, FIELD_TTL_BYTES, field_deadline, put_field_index_key, ttl_deadline,
+)
+from everwrite.crdt.ttl.lifetimes cimport newest_addition, timestamp_at
+from everwrite.keys.conflicts cimport RULE_EXPIRY, Written, note_part
 from everwrite.keys.data_type cimport DataType, text_footprint
 from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION
+from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.arguments cimport slice_bytes
-from everwrite.util.coding cimport Buffer, Slice, buffer_slice, load_u64, slice_of
+from everwrite.util.coding cimport Buffer, Slice, buffer_slice, empty_slice, load_u64, slice_of
 from everwrite.util.status cimport Status
 
 
@@ -24,13 +29,32 @@ cdef class HashType(DataType):
         return DataType.footprint(self, element, name) + text_footprint(name)
 
 
+cdef int _note_late_increments(Keyspace keys) noexcept nogil:
+    """After the join of the loaded TTL element: note the field if that ends increments which were made later."""
+    cdef Written ttl = Written(keys.element.dots[keys.element.size - 1].dot, True, empty_slice()), lost = ttl
+    cdef wide_t total
+    cdef int64_t deadline = keys.load_element(KIND_MAP, keys.name)
+    if deadline <= 0 or (deadline := field_deadline(keys.lsm, keys.loaded_key(), keys.name, &keys.element)) <= 0:
+        return <int>deadline
+    if not rows_sum(keys.element.rows, keys.element.row_count, &total, &lost.dot):
+        return Status.OK
+    if lost.dot.timestamp < timestamp_at(deadline):
+        return Status.OK
+    keys.encoded.size = 0
+    cdef int status = put_written(KIND_MAP, keys.name, &keys.element, &keys.encoded)
+    lost.deleted, lost.value = False, buffer_slice(&keys.encoded)
+    return status or note_part(keys, RULE_EXPIRY, KIND_MAP, &ttl, &lost)
+
+
 cdef class FieldTtlPart(DataType):
     """See field_expiry.pxd, which also describes the index."""
 
     part_of, traits, value_bytes = KIND_MAP, "conditions ttls indexed large", 8
 
     cdef bint value_fits(self, Slice value) noexcept nogil:
-        return value.data[8] <= FIELD_PERSISTS if value.size == FIELD_TTL_BYTES else DataType.value_fits(self, value)
+        if value.size == FIELD_TTL_BYTES:
+            return value.data[8] <= FIELD_PERSISTS | FIELD_CONTINUES
+        return DataType.value_fits(self, value)
 
     cdef bint is_item(self, Slice name) noexcept nogil:
         return False
@@ -62,6 +86,8 @@ cdef class FieldTtlPart(DataType):
             status = put_field_index_key(entry, keys.loaded_key(), after, keys.name)
             if status == 0:
                 status = keys.lsm.put(buffer_slice(entry), slice_of(NULL, 0))
+            if status == 0 and keys.notes.wanted and timestamp_at(after) <= newest_addition(&keys.head):
+                status = _note_late_increments(keys)
         return status
 
     cdef bytes restamped_value(self, const ElementDot* write, restamper):

@@ -5,7 +5,7 @@ from libc.stdint cimport uint8_t
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport KIND_JSON, Element, ElementDot, Replacement
-from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, Written, note_path
+from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_LWW, Written, note_part
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.json.json_format cimport json_container_of, json_is_run, json_is_trace
 from everwrite.types.json.json_view cimport JsonNode, JsonView, json_has_dot, json_root_node, json_sliced, json_steps_of
@@ -106,7 +106,7 @@ cdef int _note_json_loser(JsonView view, const Change* change, bytes name, Dot d
         return 0    # such as the repair of an expiry that restores traces alone
     cdef Written won = Written(newest, False, bytes_slice(shown))
     cdef Written loser = Written(dot, False, empty_slice() if content is None else bytes_slice(content))
-    return view.check(note_path(view.keys, KIND_JSON, &won, &loser))
+    return view.check(note_part(view.keys, RULE_LWW, KIND_JSON, &won, &loser))
 
 
 cdef JsonView _bounded_view(Keyspace keys):

@@ -18,7 +18,7 @@ from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_floor_anew,
     put_removals,
 )
-from everwrite.types.hashes.field_ttls cimport begin_fields, put_field_run, put_field_ttl
+from everwrite.types.hashes.field_ttls cimport begin_fields, put_field_run, put_kept_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.strings.strings cimport op_get, op_set, set_register
 from everwrite.util.coding cimport Slice, empty_slice, put_u8, slice_of
@@ -177,5 +177,5 @@ cdef int _write_field(Keyspace keys, Slice field, Slice value) noexcept nogil:
     status = status or keys.load_element(KIND_MAP, field)
     if status >= 0:
         status = put_element(keys, KIND_MAP, field, ELEMENT_WRITE, value, 0, True)
-    status = status or put_field_ttl(keys, field, deadline)
+    status = status or put_kept_field_ttl(keys, field, deadline)
     return status if status < 0 else delta_end(keys)

@@ -15,19 +15,19 @@ from tests.support import native
 from tests.support.sampling import seed_range, sized
 from tests.support.stores import collect_garbage, exchange, open_store, send_changes
 
-KEYS = [b"%d" % number for number in range(100)]
+KEYS = [b"%d" % number for number in range(sized(100, 1000))]
 UPDATES = (
     ("incrby k 1", "incrby k 100", "incrby k 10000", "set k 1000000"),
-    ("sadd k x", "sadd k y", "sadd k @", "srem k x"),
-    ("hset k f @", "hset k g@ 1", "hset k f 1", "hdel k f"),
+    ("sadd k x", "sadd k y", "sadd k @", "srem k x", "srem k @"),
+    ("hset k f @", "hset k g@ 1", "hset k f 1", "hdel k f", "hdel k g@"),
 )
 COMMANDS = {
     "incrby": lambda db, key, amount: access.increment(db, key, int(amount)),
     "set": lambda db, key, value: db.put(key, value),
-    "sadd": lambda db, key, member: db.set(key).add(member),
-    "srem": lambda db, key, member: db.set(key).discard(member),
-    "hset": lambda db, key, field, value: db.map(key).update({field: value}),
-    "hdel": lambda db, key, field: db.map(key).pop(field, None),
+    "sadd": lambda db, key, member: access.set_add(db, key, [member]),
+    "srem": lambda db, key, member: access.remove_elements(db, key, "set", [member]),
+    "hset": lambda db, key, field, value: access.map_set(db, key, [field, value]),
+    "hdel": lambda db, key, field: access.remove_elements(db, key, "map", [field]),
     "del": lambda db, key: db.delete(key),
     "pexpire": lambda db, key, milliseconds: native.expire_at(db, key, db.wall_ms() + int(milliseconds)),
     "persist": lambda db, key: db.kind(key) != "none" and db.persist(key),
@@ -134,5 +134,5 @@ def differences(seed, deliver):
 @pytest.mark.slow
 @pytest.mark.parametrize("deliver", [send_changes, resync, anti_entropy])
 def test_the_engine_equals_the_model(deliver):
-    for seed in seed_range(sized(2, 60)):
+    for seed in seed_range(sized(2, 8)):
         assert differences(seed, deliver) == {}

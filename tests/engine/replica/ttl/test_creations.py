@@ -4,13 +4,13 @@ import pytest
 
 from everwrite.bindings import access
 from everwrite.bindings.discarded import take_notes
-from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type
+from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type, replicas
 from tests.engine.replica.ttl.test_lifetime_records import KEY, STATE, at, resync, sharing
 from tests.support.stores import collect_garbage, exchange, send_changes, stream_changes
 
 REQUESTS = {
     "counter": lambda db: access.increment(db, KEY, 1),
-    "set": lambda db: db.set(KEY).add(b"%d" % db.wall_ms()),
+    "sorted set": lambda db: db.sorted_set(KEY).increment(b"hits", 1),
     "hash": lambda db: db.map(KEY).increment(b"hits", 1),
 }
 every_request = pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
@@ -47,10 +47,62 @@ def test_a_new_hash_outlives_a_concurrent_string_with_a_ttl():
     assert [(dict(db.map(KEY)), db.ttl(KEY)) for db in (a, b)] == [({b"name": b"Ada"}, None)] * 2
 
 
-def test_a_deleted_creation_leaves_a_concurrent_one_its_ttl():
+def expiring_and_permanent():
+    """The first two stores fill a hash, to which the second gives 10 s. The third one creates it without a TTL."""
+    a, b, c = stores = sharing(3, keys=())
+    a.map(KEY)[b"created"] = b"1"
+    send_changes(a, b)
+    b.map(KEY)[b"added"] = b"1"
+    b.expire(KEY, 10)
+    at(1, *stores)
+    c.map(KEY)[b"permanent"] = b"1"
+    return stores
+
+
+def collected(*stores):
+    """The fields that each store has after second 10."""
+    at(20, *stores)
+    for _ in range(2):
+        collect_garbage(*stores)
+    return {frozenset(db.map(KEY)) for db in stores}
+
+
+def test_an_expiring_creation_ends_whichever_nodes_have_written_it():
+    a, b, c = expiring_and_permanent()
+    send_changes(b, a)
+    a.map(KEY).increment(b"under the TTL", 1)
+    assert collected(a, b, c) == {frozenset({b"permanent"})}
+
+
+@pytest.mark.parametrize("is_stable", [False, True])
+def test_writes_that_have_seen_the_permanent_creation_stay(is_stable):
+    a, b, c = stores = expiring_and_permanent()
+    (collect_garbage if is_stable else exchange)(*stores)
+    for second, db in enumerate((a, b, c, a), 2):
+        at(second, *stores)
+        db.map(KEY)[b"%d" % second] = b"1"
+    assert collected(*stores) == {frozenset({b"permanent", b"2", b"3", b"4", b"5"})}
+
+
+def test_persist_keeps_an_expiring_creation_that_has_met_a_permanent_one():
+    a, _, _ = stores = expiring_and_permanent()
+    exchange(*stores)
+    assert a.persist(KEY)
+    assert collected(*stores) == {frozenset({b"created", b"added", b"permanent"})}
+
+
+EMPTYINGS = {
+    "delete": lambda db: db.delete(KEY),
+    "clear": lambda db: db.set(KEY).clear(),
+    "remove": lambda db: (db.set(KEY).remove(b"x"), db.set(KEY).remove(b"y")),
+}
+
+
+@pytest.mark.parametrize("empty", EMPTYINGS.values(), ids=EMPTYINGS)
+def test_an_emptied_creation_leaves_a_concurrent_one_its_ttl(empty):
     a, b = sharing(2, keys=())
-    a.set(KEY).add(b"deleted")
-    del a[KEY]
+    a.set(KEY).add(b"x", b"y")
+    empty(a)
     at(1, a, b)
     b.set(KEY).add(b"expires")
     b.expire(KEY, 10)
@@ -58,9 +110,60 @@ def test_a_deleted_creation_leaves_a_concurrent_one_its_ttl():
     assert a.ttl(KEY) == b.ttl(KEY) == 10
 
 
+def test_a_removal_that_names_a_member_twice_does_not_pass_for_the_last():
+    a, b = sharing(2, keys=())
+    a.set(KEY).add(b"x", b"y")
+    assert access.remove_elements(a, KEY, "set", [b"x", b"x"]) == 1
+    b.set(KEY).add(b"expires")
+    b.expire(KEY, 10)
+    at(20, a, b)
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert set(a.set(KEY)) == {b"y"}
+
+
+@every_request
+def test_a_limiter_ends_although_its_creator_misses_the_ttl(request_):
+    a, b = sharing(2, keys=())
+    request_(a)
+    send_changes(a, b)
+    b.expire(KEY, 10)
+    at(20, a, b)
+    request_(a)
+    exchange(a, b)
+    assert a.kind(KEY) == b.kind(KEY) == "none"
+
+
+@every_request
+def test_a_limiter_ends_although_its_creator_had_met_no_other_store(request_):
+    a, b = replicas()
+    request_(a)
+    send_changes(a, b)
+    a.expire(KEY, 10)
+    at(20, a, b)
+    request_(b)
+    exchange(a, b)
+    assert a.kind(KEY) == b.kind(KEY) == "none"
+
+
+@pytest.mark.parametrize("setter", [0, 1])
+@pytest.mark.parametrize("counts_too", [False, True])
+def test_other_writes_that_miss_the_first_ttl_stay(setter, counts_too):
+    a, b = stores = sharing(2, keys=())
+    a.map(KEY)[b"old"] = b"1"
+    send_changes(a, b)
+    stores[setter].expire(KEY, 10)
+    at(20, a, b)
+    stores[1 - setter].map(KEY)[b"new"] = b"1"
+    if counts_too:
+        stores[1 - setter].map(KEY).increment(b"new", 1)
+    exchange(a, b)
+    assert [(dict(db.map(KEY)), db.ttl(KEY)) for db in stores] == [({b"new": b"%d" % (1 + counts_too)}, None)] * 2
+
+
 @every_request
 @pytest.mark.parametrize("deliver", [send_changes, resync])
-def test_writes_that_miss_the_first_ttl_end_with_it_and_are_journaled(request_, deliver):
+def test_increments_that_miss_the_first_ttl_end_with_it_and_are_journaled(request_, deliver):
     a, b = sharing(2, keys=(), note_conflicts=True)
     request_(a)
     deliver(a, b)
@@ -91,13 +194,14 @@ def test_a_limiter_ends_although_a_region_gets_its_writes_before_its_creation(re
     assert [db.kind(KEY) for db in (a, b, c)] == ["none"] * 3
 
 
-def test_a_limiter_that_begins_with_a_set_ends():
-    a, b = sharing(2, keys=())
+@pytest.mark.parametrize("setter", [0, 1])
+def test_a_limiter_that_begins_with_a_set_ends(setter):
+    a, b = stores = sharing(2, keys=())
     a[KEY] = b"0"
     send_changes(a, b)
-    a.expire(KEY, 10)
+    stores[setter].expire(KEY, 10)
     at(20, a, b)
-    access.increment(b, KEY, 1)
+    access.increment(stores[1 - setter], KEY, 1)
     exchange(a, b)
     assert a.kind(KEY) == b.kind(KEY) == "none"
 

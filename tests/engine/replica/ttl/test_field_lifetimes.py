@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from everwrite.bindings.discarded import take_notes
 from tests.engine.replica.ttl.test_expiry import every_path
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, at, resync, sharing
 from tests.support import native
@@ -145,3 +146,61 @@ def test_a_renewal_restores_a_field_that_was_reaped(meet):
     a.reap_expired()
     meet(a, b)
     assert shown(20, a, b) == {b"1"}
+
+
+@every_path
+@pytest.mark.parametrize("second", [5, 15, 100])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_counter_that_starts_anew_does_not_get_a_ttl_of_the_old_one(meet, second, is_deleted):
+    a, b = counted()
+    expire(b, second)
+    if is_deleted:
+        del a.map(KEY)[FIELD]
+    else:
+        at(20, a, b)
+    a.map(KEY).increment(FIELD, 100)
+    meet(a, b)
+    assert shown(200, a, b) == {b"100"}
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert (shown(200, a, b), a.next_expiry_ms(0)) == ({b"100"}, None)
+
+
+@every_path
+def test_counters_that_start_anew_get_the_longest_of_their_ttls(meet):
+    a, b = sharing(2, keys=())
+    a.map(KEY)[FIELD] = b"1"
+    expire(a, 10)
+    exchange(a, b)
+    at(20, a, b)
+    for db, second in ((a, 50), (b, 30)):
+        db.map(KEY).increment(FIELD, 1)
+        expire(db, second)
+    meet(a, b)
+    assert (shown(49, a, b), shown(50, a, b)) == ({b"2"}, {None})
+
+
+@every_path
+def test_an_increment_that_rewrites_the_value_follows_a_renewal(meet):
+    a, b = counted()
+    expire(b, 100)
+    at(2, a, b)
+    native.increment_float(a, KEY, FIELD, b"1e30")
+    (value,) = shown(2, a)
+    meet(a, b)
+    assert (shown(99, a, b), shown(100, a, b)) == ({value}, {None})
+
+
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+@pytest.mark.parametrize(("second", "noted"), [(5, []), (20, [("expiry", "map", [(FIELD, b"101")])])])
+def test_only_increments_after_a_missed_ttl_are_journaled(deliver, second, noted):
+    a, b = sharing(2, keys=(), note_conflicts=True)
+    a.map(KEY).increment(FIELD, 1)
+    exchange(a, b)
+    expire(a, 10)
+    at(second, a, b)
+    b.map(KEY).increment(FIELD, 100)
+    deliver(a, b)
+    deliver(b, a)
+    assert shown(20, a, b) == {None}
+    assert [(each.rule, each.kind, list(each.content)) for each in take_notes(b)[0] if each.key == KEY] == noted

@@ -7,6 +7,7 @@ import pytest
 
 import everwrite
 from everwrite.api.database import open_database
+from everwrite.bindings import access
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
 from everwrite.storage import manifest
@@ -19,6 +20,7 @@ from tests.support.stores import (
     open_store,
     replayed,
     send_changes,
+    stream_changes,
 )
 
 KEY = b"k"
@@ -59,6 +61,41 @@ def test_an_extension_restores_what_the_key_held_at_its_end(deliver):
     deliver(b, a)
     assert set(a.set(KEY)) == {b"stays", b"added", b"new"}
     assert replayed(a).digest() == a.digest()
+
+
+@pytest.mark.parametrize("deliver", [stream_changes, resync])
+def test_an_extension_holds_against_two_ends_that_arrive_by_different_ways(deliver):
+    survivor, extender, ender, late = stores = sharing(4)
+    at(1, *stores)
+    extender.expire(KEY, 1000)
+    survivor.set(KEY).add(b"survivor")
+    at(20, *stores)
+    late.set(KEY).add(b"late")
+    at(21, *stores)
+    ender.set(KEY).add(b"new")
+    for sender, receiver in ((extender, survivor), (ender, survivor), (survivor, extender)):
+        stream_changes(sender, receiver)
+    deliver(late, extender)
+    collect_garbage(*stores)
+    assert set(extender.set(KEY)) == {b"old", b"survivor", b"late", b"new"}
+
+
+def test_an_extension_that_has_passed_does_not_reach_the_next_window():
+    ender, counter, extender = stores = sharing(3, keys=())
+    access.increment(extender, KEY, 1)
+    extender.expire(KEY, 10)
+    exchange(*stores)
+    at(1, *stores)
+    extender.expire(KEY, 12)
+    stream_changes(extender, counter)
+    access.increment(counter, KEY, 10)
+    at(20, *stores)
+    access.increment(ender, KEY, 100)
+    ender.expire(KEY, 10)
+    for sender, receiver in ((ender, counter), (counter, extender), (ender, extender)):
+        stream_changes(sender, receiver)
+    exchange(*stores)
+    assert [(db[KEY], db.ttl(KEY)) for db in stores] == [(b"100", 10)] * 3
 
 
 @pytest.mark.parametrize("deliver", [send_changes, resync])
@@ -141,8 +178,9 @@ def test_the_marks_of_ended_fields_are_collected(count):
     for name in names:
         b.map(KEY).increment(name, 100)
     del b[KEY]
-    exchange(a, b)
-    collect_garbage(a, b)
+    # The first round removes the TTL elements with which the counters began anew.
+    for _ in range(2):
+        collect_garbage(a, b)
     assert a.why(KEY)["context"] == b.why(KEY)["context"] == {}
     assert len(b.key_state(STATE)) < 100
 

@@ -40,10 +40,10 @@ def at(milliseconds, *stores):
 
 
 def limit(db, key, update):
-    """A request of a rate limiter, which sets the TTL only if it creates the key."""
+    """A request of a rate limiter, which sets the TTL if it creates the key. One that adds members uses `NX`."""
     creates = db.kind(key) == "none"
     update(db, key)
-    if creates:
+    if creates or (update is UPDATES["set"] and db.ttl(key) is None):
         native.expire_at(db, key, db.wall_ms() + WINDOW_MS)
 
 

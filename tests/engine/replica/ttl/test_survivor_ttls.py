@@ -1,4 +1,4 @@
-"""Stores agree on the TTL of survivors, and a repair never takes away what a client has relied on."""
+"""Stores agree on the TTL of the updates that survive a delete."""
 
 from itertools import permutations
 
@@ -7,7 +7,7 @@ import pytest
 from everwrite.bindings import access
 from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, at, resync, sharing
-from tests.support.stores import exchange, open_store, send_changes, stream_changes
+from tests.support.stores import collect_garbage, exchange, open_store, send_changes, stream_changes
 
 every_way = pytest.mark.parametrize("deliver", [send_changes, resync])
 
@@ -35,6 +35,40 @@ def test_a_refill_does_not_get_the_ttl_of_survivors(deliver):
     a, b = with_survivor(2)
     deliver(a, b)
     assert (set(b.set(KEY)), expiry_s(b)) == ({b"survivor", b"refill"}, None)
+    at(1000, a, b)
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert set(a.set(KEY)) == set(b.set(KEY)) == {b"refill"}
+
+
+@every_way
+def test_a_write_beside_survivors_outlives_a_shorter_ttl_that_it_has_missed(deliver):
+    a, b, c = with_survivor(3)
+    c.set_time(NOW_MS + 500)
+    c.expire(KEY, 500)
+    at(5, a, b, c)
+    exchange(a, b)
+    b.set(KEY).add(b"later")
+    b.set(KEY).remove(b"survivor")
+    deliver(c, b)
+    at(999, a, b, c)
+    collect_garbage(a, b, c)
+    assert set(b.set(KEY)) == {b"refill", b"later"}
+
+
+@every_way
+def test_survivors_keep_the_longest_of_their_ttls(deliver):
+    a, b, c = with_survivor(3)
+    c.set(KEY).add(b"third")
+    c.expire(KEY, 5000)
+    at(6, a, b, c)
+    exchange(a, b)
+    at(2000, a, b, c)
+    deliver(a, c)
+    for second, is_shown in ((5004, True), (5005, False)):
+        at(second, a, b, c)
+        collect_garbage(a, b, c)
+        assert (b"third" in c.set(KEY)) == is_shown
 
 
 @every_way

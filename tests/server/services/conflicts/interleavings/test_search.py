@@ -127,6 +127,14 @@ def merges_alike(transactions, scripts):
 
 
 @pytest.mark.slow
+def test_the_ttls_of_two_refills_fit_an_order(tmp_path):
+    setup, east, west = f"set k 9 / {OLD_TTL}", f"del k / incr k / {LATE} nx", f"[del k / incr k / {LATE}]"
+    with searching(tmp_path, DOMAINS["ttls"], "lww") as search:
+        cases = [Case(setup, (units(east, 1), units(west, 2)), timing) for timing in (SUCCESSIVE, ALTERNATING)]
+        assert all(outcome.fits for outcome in search.judge(cases))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("reads", [STRING, LIST, HASH, SET, ZSET], ids=lambda reads: reads.split()[0])
 def test_common_sequences_fit_an_order(tmp_path, reads):
     cases = [
