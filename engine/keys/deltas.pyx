@@ -77,14 +77,16 @@ cdef int _begin_update(Keyspace keys, bint wins) noexcept nogil:
 
 cdef int delta_end(Keyspace keys) noexcept nogil:
     cdef Change change
-    cdef int status = put_lifetime(keys)
+    if change_parse(buffer_slice(&keys.delta), &change) < 0:
+        return keys.errors.fail(Status.ERR_MEMORY)
+    cdef int status = put_lifetime(keys, &change)
+    cdef bint is_rewritten = keys.delta.size != change.body.size
     if status >= 0 and keys.head.has_register and keys.head.dot.origin != keys.own_origin:
-        status = guard_overwrite(keys)
-    if status < 0:
+        status, is_rewritten = guard_overwrite(keys), True
+    if status >= 0 and (keys.yields or has_yielding_rows(&keys.head) or has_shared_sketch(keys)):
+        status, is_rewritten = stamp_yielding(keys, False), True
+    if status or (is_rewritten and (status := change_parse(buffer_slice(&keys.delta), &change))):
         return status
-    if keys.yields or has_yielding_rows(&keys.head) or has_shared_sketch(keys):
-        if status := stamp_yielding(keys, False):
-            return status
     cdef size_t size = keys.delta.size
     cdef size_t grouped = keys.log.group.size + keys.log.borrowed_bytes
     if keys.large.size:
@@ -98,9 +100,6 @@ cdef int delta_end(Keyspace keys) noexcept nogil:
     status = status or keys.log.reserve(size)
     if status < 0:
         return status
-    status = change_parse(buffer_slice(&keys.delta), &change)
-    if status < 0:
-        return keys.errors.fail(Status.ERR_MEMORY)
     if keys.lsm.cache.attempt.missed:
         return Status.ERR_MISSED
     # The merge would end at its first miss, so the reads would not overlap.

@@ -6,6 +6,7 @@ is derived here adds what the writer had seen. A change without it merges its TT
 Thread safety: needs the lock.
 """
 
+from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
@@ -14,6 +15,7 @@ cdef bint shares_lifetimes(Keyspace keys, Slice key) noexcept nogil    # it has 
 cdef bint may_share_lifetimes(Keyspace keys) noexcept nogil     # the loaded key does, or may after a sync
 # Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil
-cdef int put_lifetime(Keyspace keys) noexcept nogil             # appended to the finished `keys.delta`, if it needs one
+# Appended to the finished `keys.delta`, which is parsed as `change`, if it needs one.
+cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil
 # By a change of its own: the hidden writes, or else those of an outlasted creation.
 cdef int drop_expired_writes(Keyspace keys) noexcept nogil

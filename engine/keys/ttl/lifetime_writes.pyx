@@ -6,7 +6,7 @@ from libc.string cimport memset
 from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY,
     PART_FLOORS, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part,
-    change_parse, part_next, put_dot, put_register_end,
+    part_next, put_dot, put_register_end,
 )
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.digest cimport element_item, sum_subtract
@@ -330,7 +330,7 @@ cdef uint64_t _unrecorded_creation(Keyspace keys, uint64_t stable) noexcept nogi
     # After its first write, this store goes by its own run.
     if _is_node(keys) or not _is_stable_dot(keys, Dot(keys.own_origin, head_context(head, keys.own_origin))):
         return 0
-    cdef uint64_t oldest = _oldest_write(keys)
+    cdef uint64_t oldest = _oldest_write(keys) if _newest_unstable_update(keys) else 0
     return oldest if oldest > stable else 0
 
 
@@ -452,16 +452,13 @@ cdef inline bint _may_need_lifetime(Keyspace keys, const Change* change) noexcep
     )
 
 
-cdef int put_lifetime(Keyspace keys) noexcept nogil:
+cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef LifetimePlan plan
     cdef Intent intent
-    cdef Change change
-    if not _writes_entries(keys) or change_parse(buffer_slice(&keys.delta), &change) < 0:
+    if not (_writes_entries(keys) and _may_need_lifetime(keys, change)):
         return Status.OK
-    if change.flags or not _may_need_lifetime(keys, &change):
-        return Status.OK
-    _read_intent(&change, &intent)
+    _read_intent(change, &intent)
     if intent.is_finished:
         return Status.OK
     cdef bint adds = intent.sets or intent.writes or intent.counts
@@ -487,7 +484,7 @@ cdef int put_lifetime(Keyspace keys) noexcept nogil:
         plan.entry.is_evicted = intent.evicts
     elif adds:
         _plan_update(keys, &intent, &plan)
-    elif _has_creation(head) and not head_deadline(head) and (status := _empties_key(keys, &change, &intent)) > 0:
+    elif _has_creation(head) and not head_deadline(head) and (status := _empties_key(keys, change, &intent)) > 0:
         _plan_delete(keys, &intent, &plan)
     if (intent.folds or (adds and not (intent.sets or intent.ends_ttl))) and _has_unrecorded_birth(keys):
         plan.born = max(plan.born, birth_of_value(head))

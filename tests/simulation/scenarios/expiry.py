@@ -111,7 +111,7 @@ class ExpiryScenario(RegionsScenario):
             native.expire_at(database, key, database.wall_ms() + EXTENDED_MS)
             self.extended[key] = node
             self.world.count("extensions")
-            if self.random.random() < 0.3:
+            if self.random.random() < (0.7 if key in CARTS else 0.3):
                 self.withhold(node, key)
         elif key in CARTS and key in self.extended:
             self.add(node, key)
