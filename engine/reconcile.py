@@ -23,19 +23,19 @@ turn meanwhile.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
-
-import numpy as np
-from numpy.typing import NDArray
 
 from everwrite.api.expiry import repair_all
 from everwrite.api.operations import Operations
 from everwrite.api.reconcile_messages import (
+    ITEM,
+    SUM_BYTES,
     Ask,
     Digests,
     Entries,
     Message,
+    Numbers,
     Offer,
     Push,
     Root,
@@ -43,7 +43,6 @@ from everwrite.api.reconcile_messages import (
     child_bits,
     decode_message,
     encode_message,
-    join_items,
 )
 from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
 from everwrite.bindings.access import system_items
@@ -58,7 +57,14 @@ from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.crdt.stability import INCARNATION_BITS
 from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
 from everwrite.replica.repair import exchange
-from everwrite.replica.repair.leaf_scan import ITEM, finished, scan_portions, sum_portions
+from everwrite.replica.repair.leaf_scan import finished, scan_portions, sum_portions
+from everwrite.replica.repair.range_sums import (
+    counted_items,
+    differing_ranges,
+    item_bounds,
+    sums_of_items,
+    sums_of_leaves,
+)
 from everwrite.replica.repair.state_parts import StateParts, parts_of
 from everwrite.replica.sending.withholding import unheld_keys
 from everwrite.replica.store import Store
@@ -68,7 +74,6 @@ if TYPE_CHECKING:
 
 __all__ = ["EXAMPLES_MAX", "Initiator", "Reconciled", "Responder", "sync"]
 
-type Numbers = NDArray[np.uint64]
 type Portions[T] = Generator[None, None, T]
 # A conversation stops where it asks something, and in the middle of what takes long.
 type _Talk[T] = Generator[Message | None, Message, T]
@@ -89,45 +94,19 @@ _LISTED_BITS: Final = 58
 _SYSTEM_SPACE: Final = b"\1"
 
 
-def sums_of(items: NDArray[Any], first: Numbers, bits: int) -> NDArray[np.uint64]:
-    """The sums, as rows of (low, high), of the items in ranges of hashes that begin at `first` and have `bits` bits.
-
-    `items` is in order of hash.
-    """
-    starts, ends = _bounds(items["hash"], first, bits)
-    limbs = np.stack([items["low"], items["high"]], axis=1).view("<u4").astype(np.uint64)
-    running = np.concatenate([np.zeros((1, 4), np.uint64), np.cumsum(limbs, axis=0)])
-    return _carried(running[ends] - running[starts])
+def children_of(prefixes: Numbers, bits: int, finer: int) -> Numbers:
+    """The first hashes, in order, of the ranges of `finer` bits in ranges of `bits` bits."""
+    steps = range(0, 1 << (64 - bits), 1 << (64 - finer))
+    return [prefix + step for prefix in prefixes for step in steps]
 
 
-def _bounds(hashes: Numbers, first: Numbers, bits: int) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-    """The start and end indices, in sorted `hashes`, of the ranges that begin at `first` and have `bits` bits."""
-    return np.searchsorted(hashes, first, "left"), np.searchsorted(hashes, first + _last(bits), "right")
+def _prefixes_of(partitions: bytes, bits: int) -> Numbers:
+    """The first hashes of the partitions in a bitmap."""
+    return [each << (64 - bits) for each in range(1 << bits) if partitions[each >> 3] >> (each & 7) & 1]
 
 
-def _last(bits: int) -> np.uint64:
-    """The distance from the first to the last hash of a range that `bits` bits name."""
-    return np.uint64((1 << (64 - bits)) - 1)
-
-
-def _carried(limbs: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Sums of four 32-bit limbs, each too wide, as rows of (low, high) modulo 2^128."""
-    limbs = limbs.copy()
-    for at in range(3):
-        limbs[:, at + 1] += limbs[:, at] >> np.uint64(32)
-    limbs &= np.uint64(0xFFFFFFFF)
-    return np.stack([limbs[:, 0] | limbs[:, 1] << np.uint64(32), limbs[:, 2] | limbs[:, 3] << np.uint64(32)], axis=1)
-
-
-def children_of(prefixes: Numbers, bits: int) -> Numbers:
-    """The first hashes of the children of nodes, in order."""
-    width = child_bits(bits)
-    steps = np.arange(1 << (width - bits), dtype=np.uint64) << np.uint64(64 - width)
-    return (prefixes[:, None] + steps[None, :]).ravel()
-
-
-def _in_bitmap(partitions: bytes) -> NDArray[np.bool_]:
-    return np.unpackbits(np.frombuffer(partitions, np.uint8), bitorder="little").astype(np.bool_)
+def _leaves_of(hashes: Numbers) -> set[int]:
+    return {each >> (64 - LEAF_BITS) for each in hashes}
 
 
 def nodes_of(partitions: bytes, bits: int) -> tuple[Numbers, int]:
@@ -135,9 +114,7 @@ def nodes_of(partitions: bytes, bits: int) -> tuple[Numbers, int]:
     level = 0
     while level < bits:
         level = child_bits(level)
-    chosen = np.flatnonzero(_in_bitmap(partitions)).astype(np.uint64)
-    steps = np.arange(1 << (level - bits), dtype=np.uint64)
-    return ((chosen[:, None] << np.uint64(level - bits)) + steps[None, :]).ravel() << np.uint64(64 - level), level
+    return children_of(_prefixes_of(partitions, bits), bits, level), level
 
 
 class Contents:
@@ -154,26 +131,24 @@ class Contents:
         self.placement = placement or store.placement
         self._horizon: Horizon | None = None
         self._sums = b""
-        self._scanned = np.zeros(0, np.int64)
+        self._scanned: set[int] = set()
         self._summed_from_scan = False
-        self._items = np.zeros(0, ITEM)
-        self._hashes = np.zeros(0, np.uint64)  # a contiguous copy, for searching
+        self._items = b""
         self._keys: list[bytes] = []
 
     def sum_up(self, partitions: bytes, bits: int, horizon: Horizon | dict[int, int] | None) -> Portions[None]:
         """Scan these partitions (empty: all) for their sums. With a horizon, compare thoroughly from now on."""
-        leaves = np.arange(1 << LEAF_BITS)
+        leaves: Collection[int] = range(1 << LEAF_BITS)
         if partitions:
-            leaves = leaves[_in_bitmap(partitions)[leaves >> (LEAF_BITS - bits)]]
+            leaves = _leaves_of(children_of(_prefixes_of(partitions, bits), bits, LEAF_BITS))
         self._horizon = None if horizon is None else as_horizon(horizon)
         if len(leaves) > WINDOW_LEAVES:
             self._sums = yield from sum_portions(self.store, leaves, self._horizon, self.placement, self._withheld)
             return
         # A scan reads the whole store, so one scan serves both the sums and the descent when its keys fit a window.
-        yield from self._scan(leaves)
-        sums = np.zeros((1 << LEAF_BITS, 2), "<u8")
-        sums[leaves] = sums_of(self._items, leaves.astype(np.uint64) << np.uint64(64 - LEAF_BITS), LEAF_BITS)
-        self._sums, self._summed_from_scan = sums.tobytes(), True
+        yield from self._scan(set(leaves))
+        every_leaf = list(range(0, 1 << 64, 1 << (64 - LEAF_BITS)))
+        self._sums, self._summed_from_scan = sums_of_items(self._items, every_leaf, LEAF_BITS), True
 
     def prepare_sums(self, partitions: bytes = b"", bits: int = 0) -> Portions[None]:
         """Scan for the sums of the leaves if those that the store maintains place its keys differently."""
@@ -187,64 +162,42 @@ class Contents:
         """The sum of all leaves, or of those in some partitions."""
         if not partitions and self._horizon is None:
             return self.store.digest()
-        nodes, level = (
-            nodes_of(partitions, bits) if partitions else (np.arange(64, dtype=np.uint64) << np.uint64(58), 6)
-        )
-        limbs = self.upper_sums(nodes, level).astype("<u8").view("<u4").astype(np.uint64).reshape(-1, 4)
-        return _carried(limbs.sum(axis=0, dtype=np.uint64)[None, :]).astype("<u8").tobytes()
+        sums = self.sums(_prefixes_of(partitions, bits), bits) if partitions else self.sums([0], 0)
+        total = sum(int.from_bytes(each, "little") for each in _chunks(sums, SUM_BYTES))
+        return (total % (1 << 128)).to_bytes(SUM_BYTES, "little")
 
-    def upper_sums(self, prefixes: Numbers, bits: int) -> NDArray[np.uint64]:
-        """The sums of ranges no finer than leaves: of the leaves as they are now, or were when they were summed up."""
-        leaves = self._sums or self.store.digest_leaves()
-        limbs = np.frombuffer(leaves, "<u4").reshape(-1, 1 << (LEAF_BITS - bits), 4)
-        return _carried(limbs[(prefixes >> np.uint64(64 - bits)).astype(np.int64)].sum(axis=1, dtype=np.uint64))
+    def sums(self, prefixes: Numbers, bits: int) -> bytes:
+        """The sums of ranges. Those below the leaves are of the last scan, and others current or of `sum_up`."""
+        if bits > LEAF_BITS:
+            return sums_of_items(self._items, prefixes, bits)
+        return sums_of_leaves(self._sums or self.store.digest_leaves(), prefixes, bits)
 
     def scan(self, hashes: Numbers, *, anew: bool = False) -> Portions[None]:
         """Scan the leaves of these hashes unless the last scan covers them.
 
         `anew`: scan them in any case, unless the sums were computed from the last scan.
         """
-        leaves = np.unique((hashes >> np.uint64(64 - LEAF_BITS)).astype(np.int64))
-        if (anew and not self._summed_from_scan) or not np.isin(leaves, self._scanned).all():
+        leaves = _leaves_of(hashes)
+        if (anew and not self._summed_from_scan) or not leaves <= self._scanned:
             yield from self._scan(leaves)
 
-    def _scan(self, leaves: NDArray[np.int64]) -> Portions[None]:
+    def _scan(self, leaves: set[int]) -> Portions[None]:
         self._items, self._keys = yield from scan_portions(
             self.store, leaves, self._horizon, placement=self.placement, withheld=self._withheld
         )
-        self._hashes = np.ascontiguousarray(self._items["hash"])
         self._scanned, self._summed_from_scan = leaves, False
 
-    def lower_sums(self, prefixes: Numbers, bits: int) -> NDArray[np.uint64]:
-        """The sums of scanned ranges."""
-        return sums_of(self._items, prefixes, bits)
-
-    def _slices(self, prefixes: Numbers, bits: int) -> list[slice]:
-        starts, ends = _bounds(self._hashes, prefixes, bits)
-        return list(map(slice, starts.tolist(), ends.tolist(), strict=True))
-
-    def counted(self, prefixes: Numbers, bits: int) -> Iterator[NDArray[Any]]:
+    def counted(self, prefixes: Numbers, bits: int) -> list[bytes]:
         """Of each scanned node, the items of keys of which something counts."""
-        counts = (self._items["low"] | self._items["high"]) != 0
-        all_count = bool(counts.all())
-        for where in self._slices(prefixes, bits):
-            yield self._items[where] if all_count else self._items[where][counts[where]]
+        return [counted_items(self._items, prefix, bits) for prefix in prefixes]
 
     def keys(self, hashes: Iterable[int]) -> list[bytes]:
         """The scanned keys with these hashes, also of those of which nothing is alive."""
-        return [key for where in self._slices(np.fromiter(hashes, np.uint64), 64) for key in self._keys[where]]
+        return [key for each in hashes for key in self._keys[slice(*item_bounds(self._items, each, 64))]]
 
     def lacked(self, hashes: Iterable[int]) -> list[int]:
         """Those of which no key was scanned, in order."""
-        asked = np.array(sorted(hashes), np.uint64)
-        return [int(each) for each in asked[~np.isin(asked, self._hashes)]]
-
-
-def differing_items(mine: NDArray[Any], theirs: NDArray[Any]) -> set[int]:
-    """The hashes of keys that only one side has, or whose items differ."""
-    if len(mine) == len(theirs) and np.array_equal(mine, theirs):
-        return set()
-    return {each[0] for each in set(mine.tolist()) ^ set(theirs.tolist())}
+        return [each for each in sorted(hashes) if not self.keys([each])]
 
 
 class Initiator:
@@ -380,7 +333,7 @@ class Initiator:
         if answer.root == root:
             return
         yield from self._contents.prepare_sums(partitions, bits)
-        prefixes, bits = np.zeros(1, np.uint64), 0
+        prefixes, bits = [0], 0
         if self._partitions:
             prefixes, bits = nodes_of(self._partitions, self._bits)
         while bits < LEAF_BITS:
@@ -390,7 +343,7 @@ class Initiator:
             yield from self._contents.scan(window, anew=True)
             differing: set[int] = set()
             nodes, bits = window, LEAF_BITS
-            while len(nodes):
+            while nodes:
                 nodes = yield from self._descend(nodes, bits, differing)
                 bits = child_bits(bits)
             self._counts["keys"] += len(differing)
@@ -417,33 +370,35 @@ class Initiator:
         found = []
         for nodes in _chunks(prefixes, NODES_MAX):
             answer = _expect((yield Ask(bits, nodes)), Digests)
-            if answer.bits != bits or not np.array_equal(answer.prefixes, nodes):
+            if answer.bits != bits or answer.prefixes != nodes:
                 raise ProtocolError("malformed answer: it is about other nodes than were asked about")
             if bits < LEAF_BITS and answer.lists:
                 raise ProtocolError("malformed answer: it lists the items of a node above the leaves")
             if answer.lists:
                 differing |= self._compare_listed(answer)
-            summed = nodes[[index for index in range(len(nodes)) if index not in answer.lists]]
-            if bits >= _LISTED_BITS and len(summed):
+            summed = [node for index, node in enumerate(nodes) if index not in answer.lists]
+            if bits >= _LISTED_BITS and summed:
                 raise ProtocolError("malformed answer: a node this small must be listed")
-            if len(summed):
-                children = children_of(summed, bits)
-                finer = child_bits(bits)
-                own = self._contents.upper_sums if finer <= LEAF_BITS else self._contents.lower_sums
-                differs = np.any(own(children, finer) != answer.sums, axis=1)
-                found.append(children[differs])
-        return np.concatenate(found) if found else np.zeros(0, np.uint64)
+            children = children_of(summed, bits, finer := child_bits(bits))
+            found += differing_ranges(children, self._contents.sums(children, finer), answer.sums)
+        return found
 
     def _compare_listed(self, answer: Digests) -> set[int]:
         """The hashes that differ in the nodes whose items an answer lists."""
-        nodes = answer.prefixes[list(answer.lists)]
-        mine, theirs = join_items(self._contents.counted(nodes, answer.bits)), join_items(answer.lists.values())
-        node_of_each = np.repeat(nodes, [len(items) for items in answer.lists.values()])
-        if ((theirs["hash"] & ~_last(answer.bits)) != node_of_each).any():
-            raise ProtocolError("malformed answer: an item lies outside of its node")
-        differing = differing_items(mine, theirs)
-        self._counts["only_here"] += len(differing.difference(theirs["hash"].tolist()))
-        self._counts["only_there"] += len(differing.difference(mine["hash"].tolist()))
+        nodes = [answer.prefixes[index] for index in answer.lists]
+        mine, theirs = set[tuple[int, ...]](), set[tuple[int, ...]]()
+        for node, own, listed in zip(
+            nodes, self._contents.counted(nodes, answer.bits), answer.lists.values(), strict=True
+        ):
+            if own != listed:
+                items = list(ITEM.iter_unpack(listed))
+                if any((item[0] ^ node) >> (64 - answer.bits) for item in items):
+                    raise ProtocolError("malformed answer: an item lies outside of its node")
+                mine.update(ITEM.iter_unpack(own))
+                theirs.update(items)
+        differing = {item[0] for item in mine ^ theirs}
+        self._counts["only_here"] += len(differing.difference(item[0] for item in theirs))
+        self._counts["only_there"] += len(differing.difference(item[0] for item in mine))
         return differing
 
     def _exchange(self, hashes: list[int], horizon: dict[int, int]) -> _Talk[None]:
@@ -451,7 +406,7 @@ class Initiator:
         keys = self._contents.keys(hashes)
         held = exchange.contexts(self._store, keys)
         offers = {key: context for key, context in zip(keys, held, strict=True) if context}
-        answer = _expect((yield Offer(np.array(hashes, np.uint64), offers, horizon)), States)
+        answer = _expect((yield Offer(hashes, offers, horizon)), States)
         again = yield from self._join(answer)
         if len(keys) < len(hashes):
             self._note_others(answer, keys)
@@ -481,7 +436,7 @@ class Initiator:
     def _name(self, lacked: list[int]) -> _Talk[None]:
         """Ask for some of the keys with these hashes, of which none is here, to know their names."""
         if hashes := lacked[: EXAMPLES_MAX - len(self._others)]:
-            self._note_others(_expect((yield Offer(np.array(hashes, np.uint64), {})), States), [])
+            self._note_others(_expect((yield Offer(hashes, {})), States), [])
 
     def _note_others(self, answer: States, keys: list[bytes]) -> None:
         """Take names from the answer to an offer; `keys` are those that were here."""
@@ -567,32 +522,26 @@ class Responder:
     def _digests(self, ask: Ask) -> Portions[Digests]:
         if len(ask.prefixes) > NODES_MAX:
             raise ProtocolError(f"a message asks about {len(ask.prefixes)} nodes; the limit is {NODES_MAX}")
+        lists = {}
         if ask.bits < LEAF_BITS:
             yield from self._contents.prepare_sums()
-            return Digests(
-                ask.bits,
-                ask.prefixes,
-                {},
-                self._contents.upper_sums(children_of(ask.prefixes, ask.bits), child_bits(ask.bits)),
-            )
-        yield from self._contents.scan(ask.prefixes, anew=ask.bits == LEAF_BITS)
-        lists = {
-            index: items
-            for index, items in enumerate(self._contents.counted(ask.prefixes, ask.bits))
-            if len(items) <= LISTED_MAX or ask.bits >= _LISTED_BITS
-        }
-        summed = ask.prefixes[[index for index in range(len(ask.prefixes)) if index not in lists]]
-        sums = np.zeros((0, 2), np.uint64)
-        if len(summed):
-            sums = self._contents.lower_sums(children_of(summed, ask.bits), child_bits(ask.bits))
-        return Digests(ask.bits, ask.prefixes, lists, sums)
+        else:
+            yield from self._contents.scan(ask.prefixes, anew=ask.bits == LEAF_BITS)
+            lists = {
+                index: items
+                for index, items in enumerate(self._contents.counted(ask.prefixes, ask.bits))
+                if len(items) <= LISTED_MAX * ITEM.size or ask.bits >= _LISTED_BITS
+            }
+        summed = [node for index, node in enumerate(ask.prefixes) if index not in lists]
+        finer = child_bits(ask.bits)
+        return Digests(ask.bits, ask.prefixes, lists, self._contents.sums(children_of(summed, ask.bits, finer), finer))
 
     def _offered(self, offer: Offer) -> Portions[States]:
         if len(offer.hashes) > OFFERED_MAX:
             raise ProtocolError(f"a message offers {len(offer.hashes)} hashes; the limit is {OFFERED_MAX}")
         yield from self._contents.scan(offer.hashes)
         offered = [key for key in offer.keys if key not in self._withheld]
-        others = [key for key in self._contents.keys(offer.hashes.tolist()) if key not in offer.keys]
+        others = [key for key in self._contents.keys(offer.hashes) if key not in offer.keys]
         wanted: list[bytes] = []
         give: list[bytes] = []
         keys = others + offered
@@ -699,9 +648,9 @@ def _expect[M: (Root, Digests, States)](message: Message, wanted: type[M]) -> M:
     return message
 
 
-def _chunks(numbers: Numbers, size: int) -> Iterator[Numbers]:
-    for at in range(0, len(numbers), size):
-        yield numbers[at : at + size]
+def _chunks[T: (Numbers, bytes)](whole: T, size: int) -> Iterator[T]:
+    for at in range(0, len(whole), size):
+        yield whole[at : at + size]
 
 
 def _internal(store: Store | Operations) -> Store:

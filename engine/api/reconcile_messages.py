@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import struct
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgpack
-import numpy as np
-from numpy.typing import NDArray
 
 from everwrite.crdt.batch import MAX_BATCH_BODY
 from everwrite.crdt.horizons import Horizon, decode_horizon
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import FormatError, ProtocolError, TooLargeError, shown_key
-from everwrite.replica.repair.leaf_scan import ITEM
 from everwrite.util.quantities import plural
 
 __all__ = [
+    "ITEM",
     "MESSAGE_BYTES_MAX",
+    "SUM_BYTES",
     "Ask",
     "Digests",
     "Entries",
     "Message",
+    "Numbers",
     "Offer",
     "Push",
     "Root",
@@ -30,7 +31,6 @@ __all__ = [
     "child_bits",
     "decode_message",
     "encode_message",
-    "join_items",
 ]
 
 VERSION: Final = 1
@@ -42,7 +42,11 @@ BITS_MIN: Final = 4
 BITS_MAX: Final = 12
 """Partitions are named by so many bits of a hash."""
 
-type Numbers = NDArray[np.uint64]
+ITEM: Final = struct.Struct("<3Q")
+"""The hash of a key, and the two halves of its sum."""
+SUM_BYTES: Final = 16
+
+type Numbers = list[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +80,8 @@ class Digests:
 
     bits: int
     prefixes: Numbers
-    lists: Mapping[int, NDArray[Any]]
-    sums: Numbers
+    lists: Mapping[int, bytes]
+    sums: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +131,6 @@ def child_bits(bits: int) -> int:
     return 6 if bits == 0 else bits + 4
 
 
-def join_items(arrays: Iterable[NDArray[Any]]) -> NDArray[Any]:
-    """Concatenate arrays of `ITEM`. `np.concatenate` compares the record types of each, which is slow."""
-    return np.frombuffer(b"".join([each.tobytes() for each in arrays]), ITEM)
-
-
 def _node_bits(value: object) -> int:
     if type(value) is int and (value == 0 or (6 <= value <= 58 and value % 4 == 2)):
         return value
@@ -153,21 +152,14 @@ def encode_message(message: Message) -> bytes:
         case Root(root, partitions, bits, Horizon() as horizon):
             fields = [1, root, bits, partitions, horizon.encode()]
         case Ask(bits, prefixes):
-            fields = [2, bits, prefixes.astype("<u8").tobytes()]
+            fields = [2, bits, _pack(prefixes)]
         case Digests(bits, prefixes, lists, sums):
-            counts = [len(lists[index]) if index in lists else _SUMMED for index in range(len(prefixes))]
-            listed = join_items(lists[index] for index in sorted(lists))
-            fields = [
-                3,
-                bits,
-                prefixes.astype("<u8").tobytes(),
-                np.array(counts, "<u4").tobytes(),
-                sums.astype("<u8").tobytes(),
-                listed.tobytes(),
-            ]
+            counts = [len(lists[index]) // ITEM.size if index in lists else _SUMMED for index in range(len(prefixes))]
+            listed = b"".join(lists[index] for index in sorted(lists))
+            fields = [3, bits, _pack(prefixes), _pack(counts, "I"), sums, listed]
         case Offer(hashes, keys, horizon):
             offers = [[key, _pack_vector(vector)] for key, vector in keys.items()]
-            fields = [4, hashes.astype("<u8").tobytes(), offers, _pack_vector(horizon)]
+            fields = [4, _pack(hashes), offers, _pack_vector(horizon)]
         case States(batch, wanted, left):
             fields = [5, batch, wanted, left]
         case Push(batch, fetch):
@@ -178,22 +170,27 @@ def encode_message(message: Message) -> bytes:
     return packed
 
 
+def _pack(numbers: Sequence[int], code: str = "Q") -> bytes:
+    return struct.pack(f"<{len(numbers)}{code}", *numbers)
+
+
 def _pack_vector(vector: Mapping[int, int]) -> bytes:
-    return np.array(sorted(vector.items()), "<u8").tobytes()
+    return _pack([number for entry in sorted(vector.items()) for number in entry])
 
 
-def _numbers(value: object, what: str, *, ascending: bool = False, width: int = 8) -> NDArray[Any]:
+def _numbers(value: object, what: str, *, ascending: bool = False, code: str = "Q") -> Numbers:
+    width = struct.calcsize(code)
     if not isinstance(value, bytes) or len(value) % width:
         raise _refuse(f"the {what}")
-    numbers = np.frombuffer(value, f"<u{width}")
-    if ascending and len(numbers) > 1 and not (numbers[1:] > numbers[:-1]).all():
+    numbers = list(struct.unpack(f"<{len(value) // width}{code}", value))
+    if ascending and numbers != sorted(set(numbers)):
         raise _refuse(f"the {what} are not in order")
     return numbers
 
 
 def _prefixes(value: object, bits: int) -> Numbers:
     prefixes = _numbers(value, "nodes", ascending=True)
-    if not len(prefixes) or (prefixes & np.uint64((1 << (64 - bits)) - 1)).any():
+    if not prefixes or any(prefix % (1 << (64 - bits)) for prefix in prefixes):
         raise _refuse(f"a node's hash has more than {bits} bits, or there is no node")
     return prefixes
 
@@ -229,9 +226,9 @@ def _offers(value: object) -> dict[bytes, dict[int, int]]:
 
 def _vector(value: object, what: str) -> dict[int, int]:
     numbers = _numbers(value, what)
-    if len(numbers) % 2 or not numbers[1::2].all():
+    if len(numbers) % 2 or not all(numbers[1::2]):
         raise _refuse(what)
-    vector = dict(zip(numbers[::2].tolist(), numbers[1::2].tolist(), strict=True))
+    vector = dict(zip(numbers[::2], numbers[1::2], strict=True))
     if len(vector) * 2 != len(numbers):
         raise _refuse(f"{what}, which names an origin twice")
     return vector
@@ -252,26 +249,26 @@ def _check_partitions(bits: int, partitions: bytes) -> None:
 def _digests(bits: object, prefixes: object, counts: object, sums: object, items: object) -> Digests:
     width = _node_bits(bits)
     nodes = _prefixes(prefixes, width)
-    sizes = _numbers(counts, "counts", width=4).tolist()
-    rows = _numbers(sums, "sums")
-    if not isinstance(items, bytes) or len(items) % ITEM.itemsize:
+    sizes = _numbers(counts, "counts", code="I")
+    if not isinstance(sums, bytes):
+        raise _refuse("the sums")
+    if not isinstance(items, bytes) or len(items) % ITEM.size:
         raise _refuse("the items")
-    listed = np.frombuffer(items, ITEM)
     fan_out = 1 << (child_bits(width) - width)
     summed = sizes.count(_SUMMED)
     if (
         len(sizes) != len(nodes)
-        or len(rows) != summed * fan_out * 2
-        or len(listed) != sum(size for size in sizes if size != _SUMMED)
+        or len(sums) != summed * fan_out * SUM_BYTES
+        or len(items) != ITEM.size * sum(size for size in sizes if size != _SUMMED)
     ):
         raise _refuse("sums or items that don't fit its nodes")
     lists = {}
     at = 0
     for index, size in enumerate(sizes):
         if size != _SUMMED:
-            lists[index] = listed[at : at + size]
-            at += size
-    return Digests(width, nodes, lists, rows.reshape(-1, 2))
+            lists[index] = items[at : at + size * ITEM.size]
+            at += size * ITEM.size
+    return Digests(width, nodes, lists, sums)
 
 
 def decode_message(data: bytes) -> Message:

@@ -1,4 +1,4 @@
-"""The result of a reconciliation. Unlike `everwrite.reconcile`, this module does not load numpy."""
+"""The result of a reconciliation."""
 
 from __future__ import annotations
 

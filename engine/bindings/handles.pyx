@@ -20,15 +20,14 @@ cdef class ReadHandle:
         pass
 
     def __getitem__(self, key):
-        found = self._store.lookup(key)
+        found = self._store.lookup(key, None)
         if found is None:
             raise KeyError(key)
         return found
 
     def get(self, key, default=None, /):
         """The value of a register or counter, or `default` if the key does not exist. Raises WrongTypeError."""
-        found = self._store.lookup(key)
-        return default if found is None else found
+        return self._store.lookup(key, default)
 
     def __contains__(self, key):
         return key in self._store

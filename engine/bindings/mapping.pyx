@@ -1,11 +1,12 @@
 """The native mapping: see mapping.pxd."""
 
+from cpython.bytes cimport PyBytes_Check
 from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t
 
 import operator
 
-from everwrite.bindings.access cimport to_bytes
+from everwrite.bindings.access cimport copied_bytes, to_bytes
 from everwrite.bindings.groups cimport delete_many, get_many, put_many
 from everwrite.bindings.scan_iterator cimport count_strings, open_scan
 from everwrite.keys.fast_path cimport delete_quick, get_quick, set_quick
@@ -39,13 +40,14 @@ cdef class StoreMapping(Store):
 
     # ---- the lock and the operations under it ----
 
-    cdef object lookup(self, object key):
-        cdef Slice name
+    cdef object lookup(self, object key, object default):
+        # Assigning `to_bytes(key)` to the argument would cost 5% of a read in reference counts.
+        if not PyBytes_Check(key):
+            return self.lookup(copied_bytes(key), default)
+        cdef Slice name = bytes_slice(key)
         cdef Slice value
         cdef PyObject* raw = NULL
         cdef int status
-        key = to_bytes(key)
-        name = bytes_slice(key)
         if self.trylock():
             status = get_quick(self.keyspace, name, 0, &value)
             if status == 1:
@@ -56,13 +58,13 @@ cdef class StoreMapping(Store):
                     raise MemoryError(f"out of memory for a value of {value.size} bytes")
                 return _take(raw)
             if status == 0:
-                return None
+                return default
             if status != Status.WOULD_BLOCK:
                 self._check(status)
-        return self._wait_for(name, False)
+        return self._wait_for(name, False, default)
 
-    cdef object _wait_for(self, Slice name, bint erase):
-        """The value of a key, or None; with `erase`, it is deleted then. Without the GIL."""
+    cdef object _wait_for(self, Slice name, bint erase, object default):
+        """The value of a key, or `default`; with `erase`, it is deleted then. Without the GIL."""
         cdef Buffer copy
         cdef Slice value
         cdef int status
@@ -82,12 +84,13 @@ cdef class StoreMapping(Store):
         try:
             if self.committer.settle(status, committed) if erase else self._check(status):
                 return slice_bytes(buffer_slice(&copy))
-            return None
+            return default
         finally:
             buffer_free(&copy)
 
     cdef int write(self, object key, object value, int64_t deadline_ms) except -1:
-        key, value = to_bytes(key), to_bytes(value)
+        if not (PyBytes_Check(key) and PyBytes_Check(value)):
+            return self.write(to_bytes(key), to_bytes(value), deadline_ms)
         cdef Slice name = bytes_slice(key), text = bytes_slice(value)
         cdef Slice old
         cdef bint found
@@ -110,7 +113,8 @@ cdef class StoreMapping(Store):
         return 0
 
     cdef bint erase(self, object key) except -1:
-        key = to_bytes(key)
+        if not PyBytes_Check(key):
+            return self.erase(copied_bytes(key))
         cdef Slice name = bytes_slice(key)
         cdef int status
         cdef int committed
@@ -129,15 +133,14 @@ cdef class StoreMapping(Store):
 
     def __getitem__(self, key):
         """The value of a register, or a counter's as decimal text. Raises KeyError, and WrongTypeError for a set."""
-        found = self.lookup(key)
+        found = self.lookup(key, None)
         if found is None:
             raise KeyError(key)
         return found
 
     def get(self, key, default=None, /):
         """The value of a register or counter, or `default` when the key doesn't exist. Raises WrongTypeError."""
-        found = self.lookup(key)
-        return default if found is None else found
+        return self.lookup(key, default)
 
     def __contains__(self, key):
         """Whether the key holds a register or counter."""
@@ -184,12 +187,10 @@ cdef class StoreMapping(Store):
         Raises WrongTypeError, and leaves everything as it is, when the key holds a set or map.
         """
         key = to_bytes(key)
-        found = self._wait_for(bytes_slice(key), True)
-        if found is not None:
-            return found
-        if default is _missing:
+        found = self._wait_for(bytes_slice(key), True, default)
+        if found is _missing:
             raise KeyError(key)
-        return default
+        return found
 
     def setdefault(self, key, default, /):
         """The value of a register or counter; when the key doesn't exist, `default` (bytes), which is written first."""

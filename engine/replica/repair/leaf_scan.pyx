@@ -9,9 +9,7 @@ What a digest leaves out can be made to count, see `scan_portions`: docs/interna
 
 cimport cython
 from libc.stdint cimport uint8_t, uint64_t
-from libc.stdlib cimport free
-
-import numpy as np
+from libc.stdlib cimport free, qsort
 
 from everwrite.crdt.digest cimport (
     LEAF_BITS,
@@ -43,6 +41,7 @@ from everwrite.util.coding cimport (
     buffer_free,
     buffer_init,
     buffer_slice,
+    load_u64,
     put_bytes,
     put_u8,
     put_u32,
@@ -57,14 +56,19 @@ from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, check, fault_corrupt
 
 
-ITEM = np.dtype([("hash", "<u8"), ("low", "<u8"), ("high", "<u8")])
-
 cdef enum LeafScanTuning:
-    KEYS_AT_ONCE = 1000          # of a scan, before others get the lock
+    SCANNED_AT_ONCE = 1000       # of a scan, before others get the lock
     STRAY_ENTRIES = 24           # of other leaves, which a search by hash reads in each table
     BY_HASH_COST = 24            # of an entry found by its hash, in entries of a scan in order
     SCANNED_PER_KEY = 8          # keys that `keys_from` reads for each one that it is asked for
     LOOK_AHEAD = 8               # slots of a memory table
+    FOUND_ITEM_BYTES = 24
+    FOUND_BYTES = 32             # an item, and the index of its key
+
+
+cdef int _by_hash(const void* left, const void* right) noexcept nogil:
+    cdef uint64_t first = load_u64(<const uint8_t*>left), second = load_u64(<const uint8_t*>right)
+    return (first > second) - (first < second)
 
 
 cdef class _Leaves:
@@ -88,9 +92,13 @@ cdef class _Leaves:
 
     def __init__(self, PlacementRule placement not None, leaves, horizon, bint summed, KeyFilter withheld=None):
         self.placement, self.withheld = placement, withheld or None
-        wanted = np.zeros(LEAVES, np.uint8)
-        wanted[leaves] = 1
-        self.bitmap = np.packbits(wanted, bitorder="little").tobytes()
+        cdef bytearray wanted = bytearray(LEAVES // 8)
+        cdef size_t leaf
+        for leaf in leaves:
+            if leaf >= LEAVES:
+                raise IndexError(f"there is no leaf {leaf}")
+            wanted[leaf >> 3] |= 1 << (leaf & 7)
+        self.bitmap = bytes(wanted)
         self.bits = self.bitmap
         self.horizon = horizon
         if summed:
@@ -132,9 +140,10 @@ cdef class _Leaves:
         if self.sums != NULL:
             sum_add(&self.sums[position >> (64 - LEAF_BITS)], item)
             return Status.OK
+        cdef uint64_t number = self.items.size // FOUND_BYTES
         if put_u64(&self.items, position) | put_u64(&self.items, item.low) | put_u64(&self.items, item.high):
             return Status.ERR_MEMORY
-        return Status.OK
+        return Status.ERR_MEMORY if put_u64(&self.items, number) else Status.OK
 
     cdef list take_names(self):
         cdef Reader r = reader_of(buffer_slice(&self.names))
@@ -147,8 +156,16 @@ cdef class _Leaves:
         self.names.size = 0
         return found
 
-    cdef object take_items(self):
-        return np.frombuffer(self.items.data[: self.items.size] if self.items.size else b"", ITEM)
+    cdef tuple in_hash_order(self, list keys):
+        """The items and their keys."""
+        cdef size_t at
+        if keys:
+            qsort(self.items.data, len(keys), FOUND_BYTES, _by_hash)
+        items, ordered = [], []
+        for at in range(0, self.items.size, FOUND_BYTES):
+            items.append(self.items.data[at : at + FOUND_ITEM_BYTES])
+            ordered.append(keys[load_u64(self.items.data + at + FOUND_ITEM_BYTES)])
+        return b"".join(items), ordered
 
 
 # ---- all keys in order ----
@@ -159,7 +176,7 @@ cdef int _scan_some(Keyspace keyspace, _Leaves found) noexcept nogil:
     cdef Head head
     cdef Slice stored
     cdef uint64_t key_hash
-    cdef size_t left = LeafScanTuning.KEYS_AT_ONCE
+    cdef size_t left = LeafScanTuning.SCANNED_AT_ONCE
     cdef int status
     if it == NULL:
         return Status.ERR_MEMORY
@@ -313,7 +330,7 @@ def _name_portions(Keyspace keyspace, leaves, _Leaves found):
         place = 0
         while walk.memtable_portion(i, &place, found):
             yield
-    for leaf in leaves.tolist():
+    for leaf in leaves:
         walk.leaf(leaf, found)
         yield
     return list(dict.fromkeys(found.take_names()))
@@ -327,7 +344,7 @@ def _few_portions(Keyspace keyspace, leaves, _Leaves found):
     for at, name in enumerate(names):
         if _look_up(keyspace, space + name, found):
             keys.append(name)
-        if at % LeafScanTuning.KEYS_AT_ONCE == 0:
+        if at % LeafScanTuning.SCANNED_AT_ONCE == 0:
             yield
     return keys
 
@@ -348,17 +365,17 @@ cdef bint _are_few(Keyspace keyspace, size_t leaves) noexcept nogil:
 def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, placement=None, withheld=None):
     """What a store has in these leaves of its tree, a portion each time that this generator is resumed.
 
-    `leaves` is an array of their numbers. Returns (items, keys), both in order of the keys' hashes: `items` is an array
-    of `ITEM`, with the sum (0, 0) for a key of which nothing is alive; `keys` is a list of bytes. What others write
+    `leaves` has their numbers. Returns (items, keys), both in order of the keys' hashes: `items` is bytes, as in
+    range_sums.pyx, with the sum 0 for a key of which nothing is alive; `keys` is a list of bytes. What others write
     meanwhile may be in or not. `by_hash`: whether to go by the tables' hash index or through all keys; None: as costs
     less. Where there is a `horizon` (a `Horizon`), what a key's context has above it counts, too: so
-    an item may be other than (0, 0) although nothing is alive, and differs by updates that left nothing behind.
+    an item may be other than 0 although nothing is alive, and differs by updates that left nothing behind.
     Leaves and hashes are those of `placement`; None: the store's own rule. The `withheld` keys are left out.
     """
-    wanted = np.unique(np.asarray(leaves, np.uint64))
+    wanted = sorted(set(leaves))
     cdef _Leaves found = _Leaves(placement or store.keyspace.placement, wanted, horizon, False, withheld)
-    if not len(wanted):
-        return found.take_items(), []
+    if not wanted:
+        return b"", []
     if found.placement.bits and (store.keyspace.displaced or found.placement != store.keyspace.placement):
         by_hash = False
     elif by_hash is None:
@@ -369,9 +386,7 @@ def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, p
         while _scan_portion(store.keyspace, found):
             yield
         keys = found.take_names()
-    items = found.take_items()
-    order = np.argsort(items["hash"], kind="stable")
-    return items[order], [keys[at] for at in order.tolist()]
+    return found.in_hash_order(keys)
 
 
 def sum_portions(Store store not None, leaves, horizon, PlacementRule placement=None, KeyFilter withheld=None):
@@ -382,14 +397,14 @@ def sum_portions(Store store not None, leaves, horizon, PlacementRule placement=
     return leaves_bytes(found.sums)
 
 
-def keys_in(Keyspace keyspace not None, leaves):
+def keys_in_leaves(Keyspace keyspace not None, leaves):
     """The keys in these leaves, deleted ones too, as a list of bytes; some may be gone, or come, meanwhile."""
-    wanted = np.unique(np.asarray(leaves, np.uint64))
+    wanted = sorted(set(leaves))
     return finished(_name_portions(keyspace, wanted, _Leaves(keyspace.placement, wanted, None, False)))
 
 
 def keys_from(Keyspace keyspace not None, leaves, bytes start not None, size_t count):
-    """As `keys_in`, which misses displaced keys: about `count` keys in key order from `start` on, or fewer.
+    """As `keys_in_leaves`, which misses displaced keys: about `count` keys in key order from `start` on, or fewer.
 
     Returns the keys and where to continue, None at the end.
     """
@@ -397,7 +412,7 @@ def keys_from(Keyspace keyspace not None, leaves, bytes start not None, size_t c
     if put_bytes(&found.start, <const uint8_t*>start, len(start)) != 0:
         raise MemoryError("out of memory for a scan")
     keys = []
-    for _ in range(max(1, count * LeafScanTuning.SCANNED_PER_KEY // LeafScanTuning.KEYS_AT_ONCE)):
+    for _ in range(max(1, count * LeafScanTuning.SCANNED_PER_KEY // LeafScanTuning.SCANNED_AT_ONCE)):
         if not _scan_portion(keyspace, found):
             return keys + found.take_names(), None
         keys += found.take_names()

@@ -14,6 +14,8 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status
 
+from everwrite.replica.repair.leaf_scan import keys_from, keys_in_leaves
+
 cdef enum PurgeTuning:
     PURGE_FRAME_BYTES = 1 << 20      # of keys that go into one frame of the log
 
@@ -116,8 +118,6 @@ cdef class Purger:
 
     def _look(self, PartitionSet wanted, leaves, size_t keys_max):
         """Find the keys of some of the leaves that a purge has yet to look at: how many leaves; 0: it is at its end."""
-        from everwrite.replica.repair.leaf_scan import keys_from, keys_in  # only whoever purges needs what it imports
-
         with nogil:
             self.keys.lock()
         pending = [leaf for leaf in leaves if not self.purging.get(leaf)]
@@ -141,7 +141,7 @@ cdef class Purger:
             found, following = keys_from(self.keys, chosen, start or b"", keys_max)
         else:
             chosen = pending[:max(1, keys_max * LEAVES // max(1, self.keys.live_keys))]
-            found = keys_in(self.keys, chosen)
+            found = keys_in_leaves(self.keys, chosen)
         with nogil:
             self.keys.lock()
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import importlib
 import json
 import os
 import signal
@@ -162,9 +161,6 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
 
             lab = LabLink(lab_folder)
         run = partial(run_node, config, lab, load)
-        if config.certs is not None:
-            # Otherwise the first comparison with a peer would stall the event loop to load numpy.
-            importlib.import_module("everwrite.reconcile")
     log_to_stderr()
     gc.freeze()  # a full collection would otherwise stall the event loop to traverse every module
     gc.enable()

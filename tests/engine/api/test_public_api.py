@@ -130,8 +130,8 @@ def test_the_manual_runs_without_the_servers_dependencies(tmp_path):
     examples = re.findall(r"^```python\n(.*?)^```", manual, re.DOTALL | re.MULTILINE)
     examples = [f"import os; os.mkdir('next'); os.chdir('next')\n{each}" for each in examples]
     code = [EMBEDDED_ONLY, "ALLOWED = {'everwrite', 'msgpack', 'zstandard'}"]
-    code += [each for each in examples if "everwrite.sync" not in each]
+    code += examples
     code += ["with everwrite.open('watched') as db: db.verify(); db.json(b'a').get()"]
     code += ["ALLOWED.add('msgspec')", "with everwrite.open('watched') as db: db.watch(snapshot=True).poll()"]
-    code += ["ALLOWED.add('numpy')", *(each for each in examples if "everwrite.sync" in each)]
+    code += ["with everwrite.open('watched') as db: db.json(b'a').set('$', [1])"]
     python("\n".join(code), tmp_path)

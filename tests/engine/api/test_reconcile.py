@@ -233,11 +233,13 @@ def test_few_leaves_read_by_hash_are_what_a_scan_of_all_finds() -> None:
     assert statistics["memtable_keys"]
     items, keys = finished(scan_portions(db, range(LEAVES), by_hash=False))
     assert set(keys) >= {key for key, _ in db._keys(b"")}
-    leaves = items["hash"] >> np.uint64(64 - 14)
+    rows = np.frombuffer(items, "<u8").reshape(-1, 3)
+    assert rows[:, 0].tolist() == sorted(rows[:, 0].tolist())
+    leaves = rows[:, 0] >> np.uint64(64 - 14)
     for chosen in (random.sample(range(LEAVES), 256), [0], [LEAVES - 1], range(7000, 7200), []):
         inside = np.isin(leaves, np.array(chosen, np.uint64))
         few, names = finished(scan_portions(db, chosen, by_hash=True))
-        assert np.array_equal(few, items[inside])
+        assert few == rows[inside].tobytes()
         assert names == [key for key, taken in zip(keys, inside, strict=True) if taken]
 
 

@@ -28,6 +28,7 @@ from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair import exchange
+from everwrite.replica.repair.leaf_scan import keys_from
 from everwrite.replica.repair.state_parts import StateParts, parts_of
 from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.exchange_file import ExchangeFile, Header
@@ -271,8 +272,6 @@ class Migration:
 
     def _moving_states(self, rule: PlacementRule) -> Iterator[bytes]:
         """Batches of states. Those of one batch belong to one partition, so that importers can filter by batch."""
-        from everwrite.replica.repair.leaf_scan import keys_from  # loads numpy
-
         store, bits = self._store, self._bits
         start: bytes | None = b""
         while start is not None:

@@ -22,13 +22,14 @@ from collections import deque
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from everwrite import reconcile
+from everwrite.api import reconcile_messages
 from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.clock import merge
 from everwrite.errors import PeerError, ReadOnlyError, StorageError
 from everwrite.server.common.placement.ring import partitions_in
-from everwrite.server.common.util.lazy_module import LazyModule
 from everwrite.server.replication.leadership.commit_gate import HOLD_SECONDS, Awaited
 from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.leadership.replica_sets import encode_mask
@@ -43,14 +44,6 @@ from everwrite.server.replication.protocol.wire.messages import LogPrefixes, Rec
 from everwrite.server.replication.replicator.background_pace import STEP_INTERVAL, BackgroundPace
 from everwrite.server.replication.replicator.repair.backlog_waits import resync_batches
 from everwrite.storage.checked_table import is_damage
-
-if TYPE_CHECKING:
-    from everwrite import reconcile
-    from everwrite.api import reconcile_messages
-else:
-    # A node without peers does not load numpy.
-    reconcile = LazyModule("everwrite.reconcile")
-    reconcile_messages = LazyModule("everwrite.api.reconcile_messages")
 
 __all__ = ["MustStop", "Reconciliations"]
 

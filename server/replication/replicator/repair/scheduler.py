@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.horizons import Horizon
+from everwrite.reconcile import Initiator
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.replication.protocol.peer import Peer, called
 from everwrite.server.replication.protocol.protocol import State
@@ -185,8 +186,6 @@ class Scheduler:
         for name, peer in connected_peers(self._membership).items():
             if name in self._retry_at or self._reconciliations.asks(name) or (found := self._next(now, name)) is None:
                 continue
-            from everwrite.reconcile import Initiator  # a node without peers does not load numpy
-
             partitions, job = found
             self.busy |= partitions
             initiator = Initiator(

@@ -444,7 +444,7 @@ LOOK_BESIDE_A_THREAD = """
 import sys
 import threading
 from everwrite.api.database import open_database
-from everwrite.replica.repair.leaf_scan import keys_in
+from everwrite.replica.repair.leaf_scan import keys_in_leaves
 
 looked = threading.Event()
 with open_database(sys.argv[1], "os") as db:
@@ -458,7 +458,7 @@ with open_database(sys.argv[1], "os") as db:
     reader = threading.Thread(target=read)
     reader.start()
     for _ in range(2000):
-        keys_in(db._keyspace, [1, 2, 3])
+        keys_in_leaves(db._keyspace, [1, 2, 3])
     looked.set()
     reader.join()
 """
