@@ -1,7 +1,5 @@
 """A frozen moment of a store; see frozen.pxd."""
 
-from dataclasses import replace
-
 from everwrite.bindings.mapping cimport StoreMapping
 from everwrite.crdt.clock cimport vector_merge
 from everwrite.crdt.digest cimport leaves_bytes
@@ -65,7 +63,7 @@ cdef class FrozenStore(StoreMapping):
         # The manifest changes a moment after the version: neither does while its lock is held.
         with lsm.manifest_lock:
             self = cls.of(parent, True, with_digest)
-            self.manifest = replace(lsm.manifest, next_number=lsm.next_number, version=lsm.format_version)
+            self.manifest = lsm.manifest._replace(next_number=lsm.next_number, version=lsm.format_version)
         self.identity_file.identity = parent.identity_file.identity
         with nogil:
             status = parent.keyspace.write_log(True)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import msgpack
@@ -44,8 +43,7 @@ class InStreamReport(NamedTuple):
     applied: Mapping[int, int]
 
 
-@dataclass(frozen=True)
-class Stability:
+class Stability(NamedTuple):
     """What is stable, and what keeps it from being more.
 
     `horizon`: version vector of the updates that every member holds. `silent`: store ids of members without a report
@@ -54,9 +52,9 @@ class Stability:
     milliseconds that report is older than the newest of it.
     """
 
-    horizon: Mapping[int, int] = field(default_factory=dict)
+    horizon: Mapping[int, int] = {}
     silent: tuple[int, ...] = ()
-    behind_ms: Mapping[int, int] = field(default_factory=dict)
+    behind_ms: Mapping[int, int] = {}
 
 
 def report_name(store_id: int) -> bytes:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -215,7 +215,7 @@ def _write_backup(files: Files, frozen: FrozenStore, target: str, meter: _Meter)
         _refuse_damage(frozen.path, name, check_table(files, place(target, name), table))
         if name not in written:
             written[name] = checksum_file(files, place(target, name))
-    manifest = replace(held, tables=tables, next_number=number + 1, checkpoint=frozen.checkpoint)
+    manifest = held._replace(tables=tables, next_number=number + 1, checkpoint=frozen.checkpoint)
     assemble_store(files, target, frozen.identity, manifest)
     for name in (
         "IDENTITY",
@@ -244,10 +244,10 @@ def assemble_store(files: Files, target: str, identity: Identity, manifest: mani
         position, clock = checkpoint["position"], checkpoint["clock"]
         # A backup has no log: streams from it begin here.
         checkpoint["index"] = [[position, checkpoint["applied"]]]
-        manifest = replace(manifest, checkpoint=msgpack.packb(checkpoint))
+        manifest = manifest._replace(checkpoint=msgpack.packb(checkpoint))
     manifests.save(files, place(target, "tables", "manifest"), manifest)
     log_end = _begin_log(files, place(target, "wal"), identity.log_id, position)
-    identity = replace(identity, clean=True, log_end=log_end, clock=clock, clock_bound_ms=0, place=_PLACE)
+    identity = identity._replace(clean=True, log_end=log_end, clock=clock, clock_bound_ms=0, place=_PLACE)
     files.replace_file(place(target, "IDENTITY"), encode_identity(identity))
 
 

@@ -12,7 +12,7 @@ from bisect import bisect
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
@@ -316,7 +316,7 @@ class TableRepair:
                 infos.append(info)
                 continue
             self._files.rename_file(path, self._table_path(number))
-            infos.append(replace(info, number=number))
+            infos.append(info._replace(number=number))
             number += 1
         self._files.sync_folder(place(self._path, "tables"))
         # The copies may bring the store's first lifetime record or yielding write.

@@ -10,7 +10,6 @@ import enum
 import os
 import struct
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -94,8 +93,7 @@ class NodeStart(NamedTuple):
     held: tuple[tuple[int, int], ...] = ()  # see `Predecessor`
 
 
-@dataclass(frozen=True)
-class Identity:
+class Identity(NamedTuple):
     """What the IDENTITY file says.
 
     `store_id`: 48 bits; `incarnation`: 16 bits, from 1; `clean`: the store was closed, with its
@@ -115,7 +113,7 @@ class Identity:
     log_id: int
     placement: bytes = b""
     placement_state: PlacementState = PlacementState.FINAL
-    predecessor: Predecessor = field(default=Predecessor(), compare=False)
+    predecessor: Predecessor = Predecessor()
 
     @property
     def origin(self) -> int:
@@ -145,7 +143,7 @@ def decode_identity(data: bytes, path: str) -> Identity:
     if not 1 <= version <= _VERSION:
         raise newer_format(path, f"an identity of format version {version}")
     identity = Identity(*msgpack.unpackb(payload))
-    return replace(identity, placement_state=PlacementState(identity.placement_state))
+    return identity._replace(placement_state=PlacementState(identity.placement_state))
 
 
 def is_copy(old: Identity, place: str, *, is_node: bool) -> bool:
@@ -200,18 +198,18 @@ def next_identity(
     predecessor = Predecessor()
     if old.incarnation:
         predecessor = Predecessor(old.origin, timestamp_max, is_clean, start is not None, start.held if start else ())
-    return replace(old, clean=False, incarnation=incarnation, place=place, predecessor=predecessor)
+    return old._replace(clean=False, incarnation=incarnation, place=place, predecessor=predecessor)
 
 
 def closed_identity(identity: Identity, *, log_end: int, clock: int, has_written: bool) -> Identity:
     """The identity after a clean stop. A node's start that has written nothing, as on a busy port, leaves no trace."""
     last = identity.predecessor
     if has_written or not last.has_peers:
-        return replace(identity, clean=True, log_end=log_end, clock=clock)
-    identity = replace(identity, incarnation=last.origin & INCARNATION_MAX, clean=last.clean, log_end=log_end)
+        return identity._replace(clean=True, log_end=log_end, clock=clock)
+    identity = identity._replace(incarnation=last.origin & INCARNATION_MAX, clean=last.clean, log_end=log_end)
     if last.clean:
-        return replace(identity, clock=last.timestamp_max)
-    return replace(identity, clock_bound_ms=last.timestamp_max >> 16)
+        return identity._replace(clock=last.timestamp_max)
+    return identity._replace(clock_bound_ms=last.timestamp_max >> 16)
 
 
 def start_slot(now_ms: int, place: str) -> int:

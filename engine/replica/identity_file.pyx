@@ -4,7 +4,6 @@ from libc.stdint cimport uint64_t
 
 import os
 import threading
-from dataclasses import replace
 
 from everwrite.crdt.clock cimport HybridClock
 from everwrite.keys.changes.change_log cimport ClockBound
@@ -53,13 +52,13 @@ cdef class IdentityFile(ClockBound):
             if self.identity.clean or bound_ms << 16 <= self.limit:
                 # `close` has had the last word, or another thread was here.
                 return
-            self.write(replace(self.identity, clock_bound_ms=bound_ms))
+            self.write(self.identity._replace(clock_bound_ms=bound_ms))
             self.limit = bound_ms << 16
 
     def record_placement(self, bytes placement, state):
         """Persist an encoded placement rule and its `PlacementState`. Raises StorageError."""
         with _identity_lock:
-            identity = replace(self.identity, placement=placement, placement_state=state)
+            identity = self.identity._replace(placement=placement, placement_state=state)
             # Unlike the clock's bound, a rule that could not be written must not be written later by accident.
             self.files.replace_file(self.name, encode_identity(identity))
             self.identity = identity
@@ -69,4 +68,4 @@ cdef class IdentityFile(ClockBound):
         with _identity_lock:
             closed = closed_identity(self.identity, log_end=log_end, clock=self.clock.last, has_written=has_written)
             self.files.replace_file(self.name, encode_identity(closed))
-            self.identity = replace(self.identity, clean=True, log_end=log_end, clock=self.clock.last)
+            self.identity = self.identity._replace(clean=True, log_end=log_end, clock=self.clock.last)

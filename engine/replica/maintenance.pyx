@@ -3,7 +3,6 @@
 from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
 import errno
-import logging
 import random
 import threading
 import time
@@ -35,6 +34,7 @@ from everwrite.replica.space.reclaimer import Reclaimer
 from everwrite.storage import manifest as manifests
 from everwrite.storage.checked_table import is_damage
 from everwrite.storage.compactor import Compactor
+from everwrite.util.logs import log_event
 from everwrite.util.resources import out_of_descriptors
 from everwrite.util.waiting import Alarm, end_threads, pause
 from everwrite.wal.damage import LogDamageError
@@ -346,7 +346,8 @@ cdef class Maintenance:
         self.keys.unlock()
         if not unreadable or position < segments[0][0]:
             return
-        logging.getLogger("everwrite.wal").error(
+        log_event(
+            "everwrite.wal", "error",
             "the log is unreadable at position %d, so a peer gets a resync: %s [event=log_damaged]", position, error
         )
         # The rest of the segment may be unreadable too.
@@ -540,7 +541,8 @@ cdef class Maintenance:
         except StorageError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT) and not out_of_descriptors(error):
                 raise
-            logging.getLogger("everwrite").warning(
+            log_event(
+                "everwrite", "warning",
                 "%s: a compaction is postponed: %s [event=reclaim_failed]", self.keys.errors.path, error
             )
             # Writers that wait for it leave it the room.

@@ -7,7 +7,6 @@ cimport cython
 from cpython.ref cimport Py_INCREF
 from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
-import logging
 import os
 import time
 import weakref
@@ -58,6 +57,7 @@ from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.replica.sending.resync import read_state, resync_batches
 from everwrite.replica.sending.stream_start import open_stream
 from everwrite.replica.statistics import store_statistics
+from everwrite.util.logs import log_event
 from everwrite.wal.recovery import SEGMENT_BYTES_MIN
 
 DURABILITIES = ("always", "interval", "os")
@@ -175,7 +175,8 @@ cdef class Store:
         self.errors.closed = False
         close_in_forks(self)
         if not now_ms and (ahead_ms := clock_of(self).ahead_ms):
-            logging.getLogger("everwrite.clock").warning(
+            log_event(
+                "everwrite.clock", "warning",
                 "%s: its timestamps are %.1f s ahead of the wall clock, so other stores refuse its updates: check the "
                 "system clock, then run `everwrite repair-clock` [event=clock_ahead]", self.path, ahead_ms / 1000,
             )

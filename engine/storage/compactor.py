@@ -5,9 +5,8 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from everwrite.errors import StorageError
 from everwrite.storage.compaction import CompactionFilter
@@ -35,8 +34,7 @@ _EXAMINED_PER_TURN: Final = 4
 _HELD_BY_READS_MAX: Final = 4
 
 
-@dataclass(frozen=True, slots=True)
-class _Collected:
+class _Collected(NamedTuple):
     """What a table's garbage was collected by. `deferred`: another pass may collect more."""
 
     terms: tuple[Any, ...]

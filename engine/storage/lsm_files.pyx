@@ -12,7 +12,6 @@ import re
 import threading
 from collections import deque
 from contextlib import suppress
-from dataclasses import replace
 from errno import EDQUOT, ENOSPC
 
 from everwrite.fs.files cimport Files
@@ -383,7 +382,7 @@ cdef class LsmFiles:
                     version.tables.count == 0, None, &cut, &pace,
                 )
                 if info is not None:
-                    tables.append(replace(info, run=run))
+                    tables.append(info._replace(run=run))
                 if not merge.live:
                     return tuple(tables)
                 number = self._take_number()

@@ -7,7 +7,8 @@ in docs/internals/formats/manifest.md.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import NamedTuple
 
 from everwrite.errors import CorruptionError, newer_format
 from everwrite.fs.files import Files
@@ -33,23 +34,7 @@ _TABLE = struct.Struct("<QQQQII")  # number, size, entries, removed, sizes of th
 _PLACE = struct.Struct("<QQQBI")  # run, into, start offset, bounded, size of the start key
 
 
-@dataclass(frozen=True, slots=True)
-class TableInfo:
-    """One table file: its number (which names it), size in bytes, entries (remove markers among them), key range.
-
-    Attributes:
-        run: The id of its sorted run; 0: its own number.
-        into: The run that its run is being merged into, or 0.
-        start: Unless empty, the entries below this key have been compacted and must not be read.
-        start_offset: The bytes of the file that these take.
-        bounded: Whether it was written under a size limit.
-        run_id: The id of its run.
-        destination: The run that has its entries once the merge under way has ended.
-        first: The smallest key that counts.
-        live_size: The bytes from `first` on.
-        record: Its entry in the manifest.
-    """
-
+class _TableFields(NamedTuple):
     number: int
     size: int
     entries: int
@@ -61,24 +46,46 @@ class TableInfo:
     start: bytes = b""
     start_offset: int = 0
     bounded: bool = False
-    # Every compaction step reads these of all tables, so they are computed once.
-    run_id: int = field(init=False, repr=False, compare=False)
-    destination: int = field(init=False, repr=False, compare=False)
-    first: bytes = field(init=False, repr=False, compare=False)
-    live_size: int = field(init=False, repr=False, compare=False)
-    record: bytes = field(init=False, repr=False, compare=False)
 
-    def __post_init__(self) -> None:
+
+class TableInfo(_TableFields):
+    """One table file: its number (which names it), size in bytes, entries (remove markers among them), key range.
+
+    Attributes:
+        run: The id of its sorted run; 0: its own number.
+        into: The run that its run is being merged into, or 0.
+        start: Unless empty, the entries below this key have been compacted and must not be read.
+        start_offset: The bytes of the file that these take.
+        bounded: Whether it was written under a size limit.
+    """
+
+    # Every compaction step reads these of all tables, so they are computed once.
+
+    @cached_property
+    def run_id(self) -> int:
+        """The id of its run."""
+        return self.run or self.number
+
+    @cached_property
+    def destination(self) -> int:
+        """The run that has its entries once the merge under way has ended."""
+        return self.into or self.run_id
+
+    @cached_property
+    def first(self) -> bytes:
+        """The smallest key that counts."""
+        return self.start or self.smallest
+
+    @cached_property
+    def live_size(self) -> int:
+        """The bytes from `first` on."""
+        return self.size - self.start_offset
+
+    @cached_property
+    def record(self) -> bytes:
+        """Its entry in the manifest."""
         place = _PLACE.pack(self.run, self.into, self.start_offset, self.bounded, len(self.start))
-        derived = {
-            "run_id": self.run or self.number,
-            "destination": self.into or self.run or self.number,
-            "first": self.start or self.smallest,
-            "live_size": self.size - self.start_offset,
-            "record": _unsplit_record(self) + place + self.start,
-        }
-        for name, value in derived.items():
-            object.__setattr__(self, name, value)
+        return _unsplit_record(self) + place + self.start
 
     def overlaps(self, other: TableInfo) -> bool:
         """Whether the two key ranges intersect."""
@@ -89,11 +96,10 @@ class TableInfo:
         if copy is None or copy.largest < self.start:
             return None
         start = self.start if self.start > copy.smallest else b""
-        return replace(copy, run=self.run_id, into=self.into, start=start, bounded=self.bounded)
+        return copy._replace(run=self.run_id, into=self.into, start=start, bounded=self.bounded)
 
 
-@dataclass(frozen=True, slots=True)
-class TableDamage:
+class TableDamage(NamedTuple):
     """What is wrong at a place of a table file, and which keys it concerns: from `first_key`, before `next_key`.
 
     Both are None for damage of what isn't entries, `next_key` alone for the last block.
@@ -106,8 +112,7 @@ class TableDamage:
     next_key: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
-class Manifest:
+class Manifest(NamedTuple):
     """The tables, newest first, the next unused file number, the caller's checkpoint, and the format version."""
 
     tables: tuple[TableInfo, ...] = ()

@@ -6,10 +6,9 @@ docs/internals/compaction.md describes the policy.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from everwrite.storage.manifest import TableInfo
 
@@ -32,8 +31,7 @@ _COALESCED_MAX: Final = 16
 Tables = Sequence[TableInfo]
 
 
-@dataclass(frozen=True, slots=True)
-class CompactionStep:
+class CompactionStep(NamedTuple):
     """Merges the beginning of `inputs`, which are in manifest order, into at most one table of `run`.
 
     Attributes:
@@ -121,15 +119,15 @@ def apply_step(
     for group in _groups(tables):
         for table in group:
             run = runs.setdefault(table.run_id, [])
-            kept = replace(table, into=step.run) if not table.into and table.run_id in step.sources else table
+            kept = table._replace(into=step.run) if not table.into and table.run_id in step.sources else table
             if table.number not in inputs:
                 run.append(kept)
             elif table.number in rests:
                 start, offset = rests[table.number]
-                run.append(kept if start == table.first else replace(kept, start=start, start_offset=offset))
+                run.append(kept if start == table.first else kept._replace(start=start, start_offset=offset))
         runs.setdefault(group[-1].destination, [])  # it may have no table at the moment
     if output is not None:
-        runs[step.run].append(replace(output, run=step.run, into=0 if step.sources else step.inputs[0].into))
+        runs[step.run].append(output._replace(run=step.run, into=0 if step.sources else step.inputs[0].into))
         runs[step.run].sort(key=attrgetter("first"))
     return tuple(_joined([*runs.values()]))
 
@@ -193,12 +191,12 @@ def _merge_step(group: Tables, tables: Tables, limit: int) -> CompactionStep:
     taken, until = _next_inputs(ahead, limit)
     inputs = tuple(table for table in group if table.number in taken)
     if len(inputs) == 1 and not inputs[0].start and not inputs[0].removed and limit < 4 * inputs[0].size:
-        return replace(step, inputs=inputs, space=0, moves=True)
+        return step._replace(inputs=inputs, space=0, moves=True)
     # A merge only begins if it can end. An input is freed when all of it has been copied.
     held = 0 if group[0].into else len(sources) + 1
     output = limit + _size([table for table in inputs if is_oversized(table, limit)])
     space = min(output + held * limit, step.space)
-    return replace(step, inputs=inputs, until=until, space=space, later_space=max(space - output, 0))
+    return step._replace(inputs=inputs, until=until, space=space, later_space=max(space - output, 0))
 
 
 def _next_inputs(ahead: Tables, limit: int) -> tuple[set[int], bytes | None]:

@@ -14,7 +14,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -195,7 +195,7 @@ class _Patient:
             ]
             start = max(copied, default=b"")
             if own is None or start <= own.largest:
-                kept.append(replace(table, start=start))
+                kept.append(table._replace(start=start))
         return sorted(kept, key=lambda table: (-flushes[table.number][1], flushes[table.number][0], -table.number))
 
     def segments(self) -> list[int]:
@@ -345,8 +345,7 @@ class _Rescue:
             # What is absent may be lost: no horizon, which would say of it that it was deleted.
             values.pop("scoped_horizon", None)
             checkpoint = msgpack.packb(values | {"index": [[position, {}]], "horizon": {}, "holders": {}})
-        manifest = replace(
-            held,
+        manifest = held._replace(
             tables=tuple(tables),
             next_number=max([held.next_number, *(number + 1 for number in numbers)]),
             checkpoint=checkpoint,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import timedelta
-from fractions import Fraction
 from functools import partial
 from typing import Final, NamedTuple, SupportsFloat
 
@@ -32,6 +31,9 @@ _MILLISECONDS: Final = {
     )
     for name in names.split()
 }
+# Numbers are exact, in fixed point.
+_DECIMALS: Final = 20
+_ONE: Final[int] = 10**_DECIMALS
 _NUMBER: Final = r"[0-9]{1,20}(?:_[0-9]{3}){0,6}(?:\.[0-9]{1,20})?"
 _SIZE: Final = re.compile(rf"({_NUMBER})\s*([a-z]*)")
 _TERM: Final = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
@@ -59,9 +61,9 @@ def parse_size(text: str) -> int:
     (4096, 268435456, 1536, 2000000)
     """
     found = _SIZE.fullmatch(text.strip().lower())
-    if found is None or found[2] not in _BYTES or (_BYTES[found[2]] == 1 and Fraction(found[1]).denominator != 1):
+    if found is None or found[2] not in _BYTES or (_BYTES[found[2]] == 1 and _fixed(found[1]) % _ONE):
         raise ValueError("must be a number of bytes, or a size such as 256MB or 1GiB")
-    return int(Fraction(found[1]) * _BYTES[found[2]])
+    return _fixed(found[1]) * _BYTES[found[2]] // _ONE
 
 
 def parse_duration(value: str | timedelta, unit: str) -> int:
@@ -73,10 +75,10 @@ def parse_duration(value: str | timedelta, unit: str) -> int:
     >>> parse_duration("2s", "ms"), parse_duration("250", "ms"), parse_duration("1h30m", "seconds")
     (2000, 250, 5400)
     """
-    count = _milliseconds(value, unit) / _MILLISECONDS[unit]
-    if count.denominator != 1:
+    count, rest = divmod(_milliseconds(value, unit), _MILLISECONDS[unit] * _ONE)
+    if rest:
         raise ValueError(f"must be a whole number of {unit}")
-    return int(count)
+    return count
 
 
 def to_seconds(value: object, name: str) -> float:
@@ -93,7 +95,7 @@ def to_seconds(value: object, name: str) -> float:
         return value
     if isinstance(value, timedelta) or (isinstance(value, str) and not re.fullmatch(_NUMBER, value)):
         try:
-            return float(_milliseconds(value, "seconds") / 1000)
+            return _milliseconds(value, "seconds") / (1000 * _ONE)
         except ValueError as error:
             raise ValueError(f"{name} is {value!r:.80}; it {error}") from None
     if isinstance(value, SupportsFloat):  # Decimal, numpy's numbers
@@ -101,16 +103,22 @@ def to_seconds(value: object, name: str) -> float:
     raise TypeError(f"{name} is {value!r:.80}; it must be a number of seconds, a timedelta, or text with a unit ('5m')")
 
 
-def _milliseconds(value: str | timedelta, unit: str) -> Fraction:
+def _fixed(number: str) -> int:
+    whole, _, decimals = number.partition(".")
+    return int(whole + decimals.ljust(_DECIMALS, "0"))
+
+
+def _milliseconds(value: str | timedelta, unit: str) -> int:
+    """In fixed point."""
     if isinstance(value, timedelta):
-        return Fraction(value // timedelta(microseconds=1), 1000)
+        return value // timedelta(microseconds=1) * _ONE // 1000
     text = value.strip().lower()
     if re.fullmatch(_NUMBER, text):
         text += unit
     terms = _TERM.findall(text) if _TERMS.fullmatch(text) else []
     if not terms or any(name not in _MILLISECONDS for _, name in terms):
         raise ValueError(f"must be a number of {unit}, or a duration such as 500ms, 2s, 5m or 1h")
-    return sum((Fraction(number) * _MILLISECONDS[name] for number, name in terms), Fraction())
+    return sum(_fixed(number) * _MILLISECONDS[name] for number, name in terms)
 
 
 class Unit(NamedTuple):

@@ -6,7 +6,6 @@ and a lower bound after a reboot. docs/internals/formats/wal.md has the format.
 
 from __future__ import annotations
 
-import logging
 import os
 import struct
 from pathlib import Path
@@ -15,10 +14,10 @@ from typing import Final
 from everwrite.errors import StorageError, newer_format
 from everwrite.fs.files import Files
 from everwrite.util.checksum import checksum
+from everwrite.util.logs import log_event
 
 __all__ = ["Watermark", "current_boot_id"]
 
-logger = logging.getLogger("everwrite.wal")
 
 _MAGIC: Final = b"EWRTSYN1"
 _POSITION: Final = struct.Struct("<QQ")
@@ -54,7 +53,8 @@ class Watermark:
         """
         if reason := self._doubt(end, dropped_bytes):
             self.damaged_origin = self._crashed_origin
-            logger.error(
+            log_event(
+                "everwrite.wal", "error",
                 "%s: %s. Acknowledged writes may be missing; a node with other replicas counts for no quorum until it "
                 "has recovered from them [event=log_tail_damaged]", self._folder, reason,
             )  # fmt: skip

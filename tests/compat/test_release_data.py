@@ -7,7 +7,6 @@ import sys
 import unicodedata
 import zipfile
 from collections import Counter
-from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
 from typing import Any
@@ -104,7 +103,7 @@ def keep_identity(data: Path) -> None:
     """Make an extracted directory open as the original store, as in an upgrade in place, instead of as a copy."""
     (data / "LOCK").touch()
     path = data / "IDENTITY"
-    path.write_bytes(encode_identity(replace(decode_identity(path.read_bytes(), str(path)), place=place_of(str(data)))))
+    path.write_bytes(encode_identity(decode_identity(path.read_bytes(), str(path))._replace(place=place_of(str(data)))))
 
 
 def check_features(node: Node, expected: dict[str, Any], transcript: Transcript) -> None:

@@ -1,7 +1,6 @@
 """What happens to the volume of a stopped node, imitated on its files."""
 
 import shutil
-from dataclasses import replace
 
 from everwrite.replica.identity import PeerAnswers, decode_identity, encode_identity
 
@@ -14,7 +13,7 @@ def reattach(data):
     """Make the directory look as if it had been written under another device number."""
     identity = identity_of(data)
     device, inodes = identity.place.split(":", 1)
-    (data / "IDENTITY").write_bytes(encode_identity(replace(identity, place=f"{int(device) + 1}:{inodes}")))
+    (data / "IDENTITY").write_bytes(encode_identity(identity._replace(place=f"{int(device) + 1}:{inodes}")))
 
 
 def roll_back(data, snapshot):

@@ -12,7 +12,6 @@ holds its own lock while it cuts the log.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 import weakref
@@ -23,11 +22,11 @@ from typing import Final, NamedTuple, Protocol
 from everwrite.keys.growth_guard import GrowthGuard
 from everwrite.replica.log.log_retention import LogReaders
 from everwrite.replica.space.write_pace import WritePace, paced_rate
+from everwrite.util.logs import log_event
 from everwrite.util.resources import table_files_wanted
 
 __all__ = ["DiskBudget", "Footprint"]
 
-logger = logging.getLogger("everwrite.disk")
 
 TABLE_BYTES_MIN: Final = 256 << 10
 TABLE_BYTES_MAX: Final = 32 << 20
@@ -630,9 +629,15 @@ class DiskBudget(GrowthGuard):
             return
         self._logged_full = self.is_full
         if self.is_full:
-            logger.warning(
+            log_event(
+                "everwrite.disk", "warning",
                 "%s: the disk is full up to its reserve of %.0f MB, so writes that add data are refused: delete data "
                 "or enlarge the volume [event=disk_reserve_reached]", self._path, self._reserve / 1e6,
             )  # fmt: skip
         else:
-            logger.info("%s: the disk has room for more data again [event=disk_reserve_left]", self._path)
+            log_event(
+                "everwrite.disk",
+                "info",
+                "%s: the disk has room for more data again [event=disk_reserve_left]",
+                self._path,
+            )

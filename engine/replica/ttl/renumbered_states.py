@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, inserted_by, is_renumbered, late_moves
@@ -53,20 +52,25 @@ class Side(NamedTuple):
         return found
 
 
-@dataclass
 class StatePlan:
     """The repair after joining `theirs` into `mine`; `make` fills it in."""
 
-    mine: Side
-    theirs: Side
-    is_own: Callable[[int], bool]
-    # COPY and overrides keep positions, so they can bring a removed item back on purpose.
-    is_replaced: bool
-    # Whether this store has a delete of the key that an update has certainly not seen.
-    missed_delete: Callable[[Dot], bool]
-    removals: list[Path] = field(default_factory=list)
-    moves: dict[Path, tuple[Path, bytes]] = field(default_factory=dict)  # by target, the source and its value
-    causes: set[Dot] = field(default_factory=set)
+    def __init__(
+        self,
+        mine: Side,
+        theirs: Side,
+        is_own: Callable[[int], bool],
+        is_replaced: bool,
+        missed_delete: Callable[[Dot], bool],
+    ) -> None:
+        self.mine, self.theirs, self.is_own = mine, theirs, is_own
+        # COPY and overrides keep positions, so they can bring a removed item back on purpose.
+        self.is_replaced = is_replaced
+        # Whether this store has a delete of the key that an update has certainly not seen.
+        self.missed_delete = missed_delete
+        self.removals: list[Path] = []
+        self.moves: dict[Path, tuple[Path, bytes]] = {}  # by target, the source and its value
+        self.causes: set[Dot] = set()
 
     def make(self) -> None:
         """Raises ValueError for a step that is no position."""

@@ -4,7 +4,6 @@ cimport cython
 
 from everwrite.storage.lsm_files cimport LsmFiles
 
-import pickle
 from collections import OrderedDict
 
 from everwrite.storage.scratch_map import ScratchMap
@@ -64,6 +63,8 @@ cdef class RepairTable:
         return next(iter(self.held), None) if self.oldest is None else self.oldest
 
     cdef int _spill(self, bytes key, list repairs) except -1:
+        import pickle  # slow to load
+
         self.next_number += 1
         number = (<object>self.next_number).to_bytes(REPAIR_NUMBER_BYTES, "big")
         self.spilled.put(key, number + pickle.dumps(repairs))
@@ -71,6 +72,8 @@ cdef class RepairTable:
         return 0
 
     cdef list _load(self, bytes key, bytes stored):
+        import pickle
+
         number = stored[:REPAIR_NUMBER_BYTES]
         repairs = pickle.loads(stored[REPAIR_NUMBER_BYTES:])
         self.spilled.discard(key)

@@ -2,7 +2,6 @@
 
 import shutil
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 
 import pytest
 import redis
@@ -135,7 +134,7 @@ def test_a_region_that_repeats_its_origins_after_a_rollback_keeps_all_writes(tmp
         for node in eu.nodes:
             # So high an incarnation gets no slot, and both starts take the next one.
             path = node.folder / "data" / "IDENTITY"
-            path.write_bytes(encode_identity(replace(decode_identity(path.read_bytes(), ""), incarnation=0x9000)))
+            path.write_bytes(encode_identity(decode_identity(path.read_bytes(), "")._replace(incarnation=0x9000)))
         snapshots = [
             data_directories.take_snapshot(node.folder / "data", node.folder / "snapshot") for node in eu.nodes
         ]

@@ -122,6 +122,7 @@ def test_opening_a_store_loads_no_module_that_it_does_not_need(tmp_path):
     )
     assert "everwrite.api.embedded" in loaded
     assert not loaded & {"ctypes", "hashlib", "numpy", "socket", "everwrite.documents", "everwrite.integrity"}
+    assert not loaded & {"dataclasses", "fractions", "inspect", "logging", "pickle"}
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import msgpack
@@ -94,6 +93,6 @@ def test_keys_are_counted_at_open_if_an_older_release_wrote_the_checkpoint(tmp_p
     saved = manifest.decode(path.read_bytes(), str(path))
     checkpoint = msgpack.unpackb(saved.checkpoint, strict_map_key=False)
     del checkpoint["reserved_keys"]
-    path.write_bytes(manifest.encode(replace(saved, checkpoint=msgpack.packb(checkpoint))))
+    path.write_bytes(manifest.encode(saved._replace(checkpoint=msgpack.packb(checkpoint))))
     with open_database(tmp_path) as db:
         assert database_key_counts(db) == [2, 1, *[0] * 14]

@@ -6,7 +6,6 @@ An input is [backup record, archive record, identity, checkpoint, log payloads, 
 import functools
 import struct
 from contextlib import suppress
-from dataclasses import replace
 
 import msgpack
 import msgspec
@@ -74,7 +73,7 @@ def check(data):
     match backup := unpack(record):
         case {"sources": [dict() as first, *_]}:
             first["identity"] = _with_payload(source.identity, identity)
-            first["manifest"] = manifest.encode(replace(source.tables(), checkpoint=checkpoint))
+            first["manifest"] = manifest.encode(source.tables()._replace(checkpoint=checkpoint))
             record = msgpack.packb(backup)
     frames = b"".join(
         struct.pack("<QBB", position, len(payload) & 127 | 128, len(payload) >> 7) + payload

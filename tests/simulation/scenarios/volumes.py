@@ -4,7 +4,6 @@ All checks of `leases.py` and `transactions.py` hold, under the assumption of do
 other replicas have what a rolled-back node has acknowledged, or they can show the rollback to it.
 """
 
-from dataclasses import replace
 from functools import partial
 
 from everwrite.crdt.clock import covers
@@ -21,7 +20,7 @@ RESTART_SECONDS = 0.6
 def set_place(files, place):
     """Make the directory look as if it had been written elsewhere. Stores in memory are in the place `memory`."""
     path = f"{DATA}/IDENTITY"
-    files.replace_file(path, encode_identity(replace(decode_identity(files.read_file(path), path), place=place)))
+    files.replace_file(path, encode_identity(decode_identity(files.read_file(path), path)._replace(place=place)))
 
 
 def ask_peers(node, origin, timestamp):

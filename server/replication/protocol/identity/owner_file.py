@@ -7,7 +7,6 @@ its owner: that of an embedded store or a lone node, a removed node's, a copy an
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -137,6 +136,6 @@ def _renew_if_moved(directory: Path) -> None:
     try:
         identity, place = decode_identity(files.read_file(path), str(path)), place_of(str(directory))
         if identity.place != place and has_same_inodes(identity.place, place):
-            files.replace_file(path, encode_identity(replace(identity, place="copy")))
+            files.replace_file(path, encode_identity(identity._replace(place="copy")))
     finally:
         lock.release()

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Collection as Members
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgspec
@@ -294,7 +294,7 @@ class Collection:
         reports = kept.choose(newest, self._store.applied, self._durable)
         stability = collect_by(database, group.stores, reports, self._durable, wait=False, upto=upto, keys=group.keys)
         if group.limit is not None:
-            stability = replace(stability, horizon=_lower(stability.horizon, group.limit))
+            stability = stability._replace(horizon=_lower(stability.horizon, group.limit))
         if before is not None and waits:
             self._candidates[group.regions] = before
         elif others and not (stability.silent or covers(merge(database.horizon, upto or {}), stability.horizon)):
