@@ -200,12 +200,12 @@ def answered[T](value: T, options: Options) -> Command[T]:
     return Command((), lambda reply: value, Safety.READ, options)
 
 
-def bytes_only(*values: object) -> None:
-    """Raise TypeError unless all values are bytes."""
+def checked_bytes(value: object) -> bytes:
+    """Raise TypeError unless the value is bytes."""
     # Text would silently depend on an encoding, and an integer isn't what it would be read back as.
-    for value in values:
-        if not isinstance(value, bytes):
-            raise TypeError(f"keys and values are bytes, got {type(value).__name__}: {value!r}")
+    if not isinstance(value, bytes):
+        raise TypeError(f"keys and values are bytes, got {type(value).__name__}: {value!r}")
+    return value
 
 
 def _milliseconds(duration: Duration, name: str = "ttl") -> int:
@@ -237,15 +237,13 @@ def ping(**options: Unpack[Options]) -> Command[None]:
 
 def get(key: bytes, default: bytes | None = None, /, **options: Unpack[Options]) -> Command[bytes | None]:
     """The value of a register or counter; `default` when the key doesn't exist. Raises WrongTypeError."""
-    bytes_only(key)
-    return make_command(("GET", key), lambda reply: default if reply is None else reply, options)
+    return make_command(("GET", checked_bytes(key)), lambda reply: default if reply is None else reply, options)
 
 
 def put(key: bytes, value: bytes, *, ttl: Duration | None = None, **options: Unpack[Options]) -> Command[None]:
     """Write a register that expires after `ttl` seconds (None: never)."""
-    bytes_only(key, value)
     expiry: tuple[Arg, ...] = () if ttl is None else ("PX", _milliseconds(ttl))
-    return make_command(("SET", key, value, *expiry), nothing, options)
+    return make_command(("SET", checked_bytes(key), checked_bytes(value), *expiry), nothing, options)
 
 
 def compare_and_set(
@@ -256,7 +254,8 @@ def compare_and_set(
     At the level SERIAL, whatever the client's is: of several that expect the same, in all regions, one succeeds. Raises
     WriteTimeout when the outcome is unknown.
     """
-    bytes_only(key, *(each for each in (expected, new) if each is not None))
+    for each in (key, *(each for each in (expected, new) if each is not None)):
+        checked_bytes(each)
     if (level := level_of(options.get("consistency"))) not in (None, "SERIAL"):
         raise ValueError(f"compare_and_set: its level is SERIAL; consistency={level!r} would let several succeed")
     options["consistency"] = "SERIAL"
@@ -273,80 +272,64 @@ def compare_and_set(
 
 def delete(key: bytes, /, **options: Unpack[Options]) -> Command[bool]:
     """Delete a key of any type; whether it existed."""
-    bytes_only(key)
-    return make_command(("DEL", key), bool, options)
+    return make_command(("DEL", checked_bytes(key)), bool, options)
 
 
 def pop(key: bytes, default: bytes | None = None, /, **options: Unpack[Options]) -> Command[bytes | None]:
     """Delete a register and return its value; `default` when the key doesn't exist. Raises WrongTypeError."""
-    bytes_only(key)
-    return make_command(("GETDEL", key), lambda reply: default if reply is None else reply, options)
+    return make_command(("GETDEL", checked_bytes(key)), lambda reply: default if reply is None else reply, options)
 
 
 def exists(key: bytes, /, **options: Unpack[Options]) -> Command[bool]:
     """Whether the key exists, of whatever type."""
-    bytes_only(key)
-    return make_command(("EXISTS", key), bool, options)
+    return make_command(("EXISTS", checked_bytes(key)), bool, options)
 
 
 def get_many(keys: Iterable[bytes], /, **options: Unpack[Options]) -> Command[list[bytes | None]]:
     """The values of several keys; None for one that doesn't exist or holds another type."""
-    names = list(keys)
-    bytes_only(*names)
-    if not names:
-        return answered([], options)
-    return make_command(("MGET", *names), list, options)
+    names = [*map(checked_bytes, keys)]
+    return make_command(("MGET", *names), list, options) if names else answered([], options)
 
 
 def put_many(
     pairs: Mapping[bytes, bytes] | Iterable[tuple[bytes, bytes]], /, **options: Unpack[Options]
 ) -> Command[None]:
     """Write several registers as one update."""
-    items = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
-    words = [each for pair in items for each in pair]
-    bytes_only(*words)
-    if not words:
-        return answered(None, options)
-    return make_command(("MSET", *words), nothing, options)
+    items = pairs.items() if isinstance(pairs, Mapping) else pairs
+    words = [checked_bytes(each) for pair in items for each in pair]
+    return make_command(("MSET", *words), nothing, options) if words else answered(None, options)
 
 
 def delete_many(keys: Iterable[bytes], /, **options: Unpack[Options]) -> Command[int]:
     """Delete keys of any type as one update; how many existed."""
-    names = list(keys)
-    bytes_only(*names)
-    if not names:
-        return answered(0, options)
-    return make_command(("DEL", *names), int, options)
+    names = [*map(checked_bytes, keys)]
+    return make_command(("DEL", *names), int, options) if names else answered(0, options)
 
 
 def expire(key: bytes, ttl: Duration, /, **options: Unpack[Options]) -> Command[bool]:
     """Let a key of any type expire after `ttl` seconds; whether it exists."""
-    bytes_only(key)
-    return make_command(("PEXPIRE", key, _milliseconds(ttl)), bool, options)
+    return make_command(("PEXPIRE", checked_bytes(key), _milliseconds(ttl)), bool, options)
 
 
 def persist(key: bytes, /, **options: Unpack[Options]) -> Command[bool]:
     """Take a key's deadline away; whether it had one."""
-    bytes_only(key)
-    return make_command(("PERSIST", key), bool, options)
+    return make_command(("PERSIST", checked_bytes(key)), bool, options)
 
 
 def ttl(key: bytes, /, **options: Unpack[Options]) -> Command[float | None]:
     """Seconds until a key expires; None when it has no deadline. Raises KeyError when it doesn't exist."""
-    bytes_only(key)
 
     def read(reply: int) -> float | None:
         if reply == -2:
             raise KeyError(key)
         return None if reply < 0 else reply / 1000
 
-    return make_command(("PTTL", key), read, options)
+    return make_command(("PTTL", checked_bytes(key)), read, options)
 
 
 def why(key: bytes, /, **options: Unpack[Options]) -> Command[dict[bytes, Any]]:
     """What the key shows and why: which write, of which region, won over what (`EW.WHY`)."""
-    bytes_only(key)
-    return make_command(("EW.WHY", key), dict, options)
+    return make_command(("EW.WHY", checked_bytes(key)), dict, options)
 
 
 # -- concurrent values ----------------------------------------------------------------------------
@@ -370,7 +353,6 @@ class Siblings(NamedTuple):
 
 def siblings(key: bytes, /, **options: Unpack[Options]) -> Command[Siblings]:
     """Every value of a key of a bucket with the policy `siblings`; none when it doesn't exist."""
-    bytes_only(key)
 
     def read(reply: Any) -> Siblings:
         if reply is None:
@@ -381,13 +363,14 @@ def siblings(key: bytes, /, **options: Unpack[Options]) -> Command[Siblings]:
         )
         return Siblings(tuple(values), reply[b"context"])
 
-    return make_command(("EW.SIBLINGS", key), read, options)
+    return make_command(("EW.SIBLINGS", checked_bytes(key)), read, options)
 
 
 def resolve(key: bytes, value: bytes, context: bytes, /, **options: Unpack[Options]) -> Command[None]:
     """Write a value in the place of those that a context of `siblings` has seen, and of no others."""
-    bytes_only(key, value, context)
-    return make_command(("EW.RESOLVE", key, context, value), nothing, options)
+    return make_command(
+        ("EW.RESOLVE", checked_bytes(key), checked_bytes(context), checked_bytes(value)), nothing, options
+    )
 
 
 class Quota(NamedTuple):
@@ -401,142 +384,16 @@ class Quota(NamedTuple):
 
 def quota(key: bytes, limit: int, seconds: Duration, /, amount: int = 1, **options: Unpack[Options]) -> Command[Quota]:
     """Take from a limit that all regions share, and that is there again every so many seconds."""
-    bytes_only(key)
     if isinstance(seconds, str | timedelta):
         try:
             seconds = parse_duration(seconds, "seconds")
         except ValueError as error:
             raise ValueError(f"quota: the window {seconds!r} {error}") from None
     return make_command(
-        ("EW.QUOTA", key, limit, seconds, amount),
+        ("EW.QUOTA", checked_bytes(key), limit, seconds, amount),
         lambda reply: Quota(reply[0] == 1, reply[1], reply[2] / 1000),
         options,
     )
-
-
-# -- counters -------------------------------------------------------------------------------------
-
-
-def counter_increment(key: bytes, n: int = 1, /, **options: Unpack[Options]) -> Command[int]:
-    """Add `n`; returns the value on the node that was asked. Raises NotAnIntegerError, OverflowError."""
-    bytes_only(key)
-    return make_command(("INCRBY", key, n), int, options)
-
-
-def counter_decrement(key: bytes, n: int = 1, /, **options: Unpack[Options]) -> Command[int]:
-    """Subtract `n`; returns the value on the node that was asked. Raises as `increment`."""
-    bytes_only(key)
-    return make_command(("DECRBY", key, n), int, options)
-
-
-def counter_value(key: bytes, /, **options: Unpack[Options]) -> Command[int]:
-    """The value; 0 when the key doesn't exist. Raises WrongTypeError, ValueError when it holds other text."""
-    bytes_only(key)
-    return make_command(("GET", key), lambda reply: 0 if reply is None else int(reply), options)
-
-
-def clear(key: bytes, /, **options: Unpack[Options]) -> Command[None]:
-    """Delete the key: what the node has seen of it is gone, concurrent additions stay."""
-    bytes_only(key)
-    return make_command(("DEL", key), nothing, options)
-
-
-# -- sets -----------------------------------------------------------------------------------------
-
-
-def set_add(key: bytes, /, *elements: bytes, **options: Unpack[Options]) -> Command[int]:
-    """Add elements as one update; how many are new. Raises WrongTypeError."""
-    bytes_only(key, *elements)
-    return make_command(("SADD", key, *elements), int, options) if elements else answered(0, options)
-
-
-def set_discard(key: bytes, /, *elements: bytes, **options: Unpack[Options]) -> Command[int]:
-    """Remove elements, as one update, those that are there; how many were. Raises WrongTypeError."""
-    bytes_only(key, *elements)
-    return make_command(("SREM", key, *elements), int, options) if elements else answered(0, options)
-
-
-def set_contains(key: bytes, element: bytes, /, **options: Unpack[Options]) -> Command[bool]:
-    """Whether the element is there. Raises WrongTypeError."""
-    bytes_only(key, element)
-    return make_command(("SISMEMBER", key, element), bool, options)
-
-
-def set_members(key: bytes, /, **options: Unpack[Options]) -> Command[set[bytes]]:
-    """All elements. Raises WrongTypeError."""
-    bytes_only(key)
-    return make_command(("SMEMBERS", key), set, options)
-
-
-def set_size(key: bytes, /, **options: Unpack[Options]) -> Command[int]:
-    """The number of elements. Raises WrongTypeError."""
-    bytes_only(key)
-    return make_command(("SCARD", key), int, options)
-
-
-# -- maps -----------------------------------------------------------------------------------------
-
-
-def map_get(
-    key: bytes, field: bytes, default: bytes | None = None, /, **options: Unpack[Options]
-) -> Command[bytes | None]:
-    """The value of a field; `default` when it isn't there. Raises WrongTypeError."""
-    bytes_only(key, field)
-    return make_command(("HGET", key, field), lambda reply: default if reply is None else reply, options)
-
-
-def map_get_many(key: bytes, fields: Iterable[bytes], /, **options: Unpack[Options]) -> Command[list[bytes | None]]:
-    """The values of several fields; None for one that isn't there. Raises WrongTypeError."""
-    names = list(fields)
-    bytes_only(key, *names)
-    if not names:
-        return answered([], options)
-    return make_command(("HMGET", key, *names), list, options)
-
-
-def map_set(key: bytes, fields: Mapping[bytes, bytes], /, **options: Unpack[Options]) -> Command[int]:
-    """Write several fields as one update; how many are new. Raises WrongTypeError."""
-    words = [each for pair in fields.items() for each in pair]
-    bytes_only(key, *words)
-    if not words:
-        return answered(0, options)
-    return make_command(("HSET", key, *words), int, options)
-
-
-def map_put(key: bytes, field: bytes, value: bytes, /, **options: Unpack[Options]) -> Command[bool]:
-    """Write a field; whether it is new. Raises WrongTypeError."""
-    bytes_only(key, field, value)
-    return make_command(("HSET", key, field, value), bool, options)
-
-
-def map_discard(key: bytes, /, *fields: bytes, **options: Unpack[Options]) -> Command[int]:
-    """Remove fields, as one update, those that are there; how many were. Raises WrongTypeError."""
-    bytes_only(key, *fields)
-    return make_command(("HDEL", key, *fields), int, options) if fields else answered(0, options)
-
-
-def map_increment(key: bytes, field: bytes, n: int = 1, /, **options: Unpack[Options]) -> Command[int]:
-    """Add `n` to a field (absent: 0); returns its value on the node that was asked. Raises as `increment`."""
-    bytes_only(key, field)
-    return make_command(("HINCRBY", key, field, n), int, options)
-
-
-def map_contains(key: bytes, field: bytes, /, **options: Unpack[Options]) -> Command[bool]:
-    """Whether the field is there. Raises WrongTypeError."""
-    bytes_only(key, field)
-    return make_command(("HEXISTS", key, field), bool, options)
-
-
-def map_items(key: bytes, /, **options: Unpack[Options]) -> Command[dict[bytes, bytes]]:
-    """All fields and values. Raises WrongTypeError."""
-    bytes_only(key)
-    return make_command(("HGETALL", key), dict, options)
-
-
-def map_size(key: bytes, /, **options: Unpack[Options]) -> Command[int]:
-    """The number of fields. Raises WrongTypeError."""
-    bytes_only(key)
-    return make_command(("HLEN", key), int, options)
 
 
 def scan_page(cursor: int, match: bytes, count: int, **options: Unpack[Options]) -> Command[tuple[int, list[bytes]]]:

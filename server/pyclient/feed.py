@@ -6,7 +6,7 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from everwrite.client.commands import bytes_only, make_command
+from everwrite.client.commands import checked_bytes, make_command
 from everwrite.errors import ConnectionLostError, DeadlineError, ReadTimeout, Unavailable, UnreachableError
 from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import cursor_text, snapshot_mode
@@ -34,7 +34,7 @@ class FeedRequests:
         retry_for: Duration | None,
         full_state: bool = False,
     ) -> None:
-        bytes_only(prefix)
+        checked_bytes(prefix)
         self.start = cursor_text(cursor)
         self._client = client
         self._words: list[str | bytes] = ["EW.CHANGES", "PREFIX", prefix]

@@ -83,31 +83,20 @@ class Method[**P, T]:
 
 
 def operation[**P, T](build: Callable[P, Command[T]]) -> Method[P, T]:
-    """A method that passes the command of `build` to its object's `_call`."""
+    """A method that passes the command of the function `build` to its object's `_call`."""
+    return _sending(build, lambda self, /, *args, **options: self._call(build(*args, **options)))
 
-    @wraps(build)
-    def plain(self: Any, /, *args: Any, **options: Any) -> Any:
-        return self._call(build(*args, **options))
 
-    @wraps(build)
+def key_operation[**P, T](build: Callable[Concatenate[Any, P], Command[T]]) -> Method[P, T]:
+    """Decorates a view's method that returns a command, which the view's client then sends or records."""
+    return _sending(build, lambda self, /, *args, **options: self._client._call(build(self, *args, **options)))
+
+
+def _sending(build: Callable[..., object], plain: Callable[..., Any]) -> Method[..., Any]:
     async def awaited(self: Any, /, *args: Any, **options: Any) -> Any:
         return await plain(self, *args, **options)
 
-    return Method(plain, awaited)
-
-
-def key_operation[**P, T](build: Callable[Concatenate[bytes, P], Command[T]]) -> Method[P, T]:
-    """A method of a view: `build` gets the view's key, and the view's client gets the command."""
-
-    @wraps(build)
-    def plain(self: Any, /, *args: Any, **options: Any) -> Any:
-        return self._client._call(build(self.key, *args, **options))
-
-    @wraps(build)
-    async def awaited(self: Any, /, *args: Any, **options: Any) -> Any:
-        return await plain(self, *args, **options)
-
-    return Method(plain, awaited)
+    return Method(wraps(build)(plain), wraps(build)(awaited))
 
 
 def procedure[**P, T](steps: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:

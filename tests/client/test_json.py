@@ -12,7 +12,7 @@ import pytest
 
 import everwrite
 from everwrite.client.commands import safety_of
-from everwrite.client.operations import Document
+from everwrite.client.json_views import Document
 from everwrite.errors import JsonError, OverflowError, TooLargeError, WrongTypeError
 from tests.client.test_client import Twin
 from tests.support.serving import Serving, served

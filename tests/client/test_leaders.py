@@ -224,7 +224,7 @@ def test_a_dead_leader_costs_no_error_and_its_successor_is_found() -> None:
     assert cluster.target(get()) == C
 
 
-@pytest.mark.parametrize("command", [commands.counter_increment(b"k"), commands.execute("NEW", "k")])
+@pytest.mark.parametrize("command", [commands.execute("INCRBY", b"k", 1), commands.execute("NEW", "k")])
 def test_a_write_that_crosses_the_close_goes_elsewhere_only_if_that_was_announced(command: Command[Any]) -> None:
     announced, silent = clusters = informed({B: ALL}), informed({B: ALL})
     for cluster in clusters:
@@ -243,7 +243,7 @@ def test_a_leader_behind_nat_is_probed_briefly_and_ever_more_rarely() -> None:
     longest = 0.0
     while cluster.now < 600:
         began = cluster.now
-        assert cluster.target(commands.counter_increment(b"k")) == A
+        assert cluster.target(commands.execute("INCRBY", b"k", 1)) == A
         longest = max(longest, cluster.now - began)
         cluster.now += 1
     assert longest < 0.3

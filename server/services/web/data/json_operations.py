@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from everwrite.client.json_commands import SET_OPTIONS, json_path
+from everwrite.client.json_views import SET_OPTIONS, json_path
 from everwrite.server.services.web.data.operations import Call, Steps, json_reply, no_content, operation
 from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.specs import LIMIT_MAX, Parameter, choice
