@@ -8,58 +8,69 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from everwrite import _extensions as _extensions  # first: it makes the Cython modules importable
-from everwrite.errors import (
-    AuthenticationError,
-    BackupError,
-    Behind,
-    ClockDriftError,
-    ClosedError,
-    ConfigError,
-    ConnectionLostError,
-    CorruptionError,
-    CursorError,
-    CursorExpiredError,
-    DeadlineError,
-    EverwriteError,
-    FormatError,
-    GapError,
-    InsufficientRightsError,
-    JsonError,
-    LockedError,
-    LockLostError,
-    LogCutError,
-    NotAnIntegerError,
-    Outcome,
-    OverflowError,
-    PeerError,
-    ProtocolError,
-    ReadOnlyError,
-    ReadTimeout,
-    ServerError,
-    Stale,
-    StorageError,
-    TokenError,
-    TooLargeError,
-    Unavailable,
-    UnreachableError,
-    WriteTimeout,
-    WrongTypeError,
-)
+from everwrite.errors import AuthenticationError as AuthenticationError
+from everwrite.errors import BackupError as BackupError
+from everwrite.errors import Behind as Behind
+from everwrite.errors import ClockDriftError as ClockDriftError
+from everwrite.errors import ClosedError as ClosedError
+from everwrite.errors import ConfigError as ConfigError
+from everwrite.errors import ConnectionLostError as ConnectionLostError
+from everwrite.errors import CorruptionError as CorruptionError
+from everwrite.errors import CursorError as CursorError
+from everwrite.errors import CursorExpiredError as CursorExpiredError
+from everwrite.errors import DeadlineError as DeadlineError
+from everwrite.errors import EverwriteError as EverwriteError
+from everwrite.errors import FormatError as FormatError
+from everwrite.errors import GapError as GapError
+from everwrite.errors import InsufficientRightsError as InsufficientRightsError
+from everwrite.errors import JsonError as JsonError
+from everwrite.errors import LockedError as LockedError
+from everwrite.errors import LockLostError as LockLostError
+from everwrite.errors import LogCutError as LogCutError
+from everwrite.errors import NotAnIntegerError as NotAnIntegerError
+from everwrite.errors import Outcome as Outcome
+from everwrite.errors import OverflowError as OverflowError
+from everwrite.errors import PeerError as PeerError
+from everwrite.errors import ProtocolError as ProtocolError
+from everwrite.errors import ReadOnlyError as ReadOnlyError
+from everwrite.errors import ReadTimeout as ReadTimeout
+from everwrite.errors import ServerError as ServerError
+from everwrite.errors import Stale as Stale
+from everwrite.errors import StorageError as StorageError
+from everwrite.errors import TokenError as TokenError
+from everwrite.errors import TooLargeError as TooLargeError
+from everwrite.errors import Unavailable as Unavailable
+from everwrite.errors import UnreachableError as UnreachableError
+from everwrite.errors import WriteTimeout as WriteTimeout
+from everwrite.errors import WrongTypeError as WrongTypeError
 
 if TYPE_CHECKING:
-    from everwrite.api.basic_views import Counter, MapView, SetView
-    from everwrite.api.bloom_view import BloomFilter
-    from everwrite.api.embedded import Database, open
-    from everwrite.api.json_views import Document
-    from everwrite.api.ordered_views import BoundedCounter, SequenceView, SortedSet
-    from everwrite.api.register_views import Flag, HyperLogLog, MaxRegister, MinRegister, MultiRegister
-    from everwrite.api.snapshot import Snapshot
-    from everwrite.client import AsyncClient, Client
-    from everwrite.crdt.stability import Stability
-    from everwrite.crdt.version_vector import VersionVector
-    from everwrite.integrity.backup import BackupInfo, restore
-    from everwrite.integrity.report import Damage, Report
-    from everwrite.reconcile import Reconciled, sync
+    from everwrite.api.basic_views import Counter as Counter
+    from everwrite.api.basic_views import MapView as MapView
+    from everwrite.api.basic_views import SetView as SetView
+    from everwrite.api.bloom_view import BloomFilter as BloomFilter
+    from everwrite.api.embedded import Database as Database
+    from everwrite.api.embedded import open as open
+    from everwrite.api.json_views import Document as Document
+    from everwrite.api.ordered_views import BoundedCounter as BoundedCounter
+    from everwrite.api.ordered_views import SequenceView as SequenceView
+    from everwrite.api.ordered_views import SortedSet as SortedSet
+    from everwrite.api.register_views import Flag as Flag
+    from everwrite.api.register_views import HyperLogLog as HyperLogLog
+    from everwrite.api.register_views import MaxRegister as MaxRegister
+    from everwrite.api.register_views import MinRegister as MinRegister
+    from everwrite.api.register_views import MultiRegister as MultiRegister
+    from everwrite.api.snapshot import Snapshot as Snapshot
+    from everwrite.client import AsyncClient as AsyncClient
+    from everwrite.client import Client as Client
+    from everwrite.crdt.stability import Stability as Stability
+    from everwrite.crdt.version_vector import VersionVector as VersionVector
+    from everwrite.integrity.backup import BackupInfo as BackupInfo
+    from everwrite.integrity.backup import restore as restore
+    from everwrite.integrity.report import Damage as Damage
+    from everwrite.integrity.report import Report as Report
+    from everwrite.reconcile import Reconciled as Reconciled
+    from everwrite.reconcile import sync as sync
 
     __version__: str
 
@@ -80,69 +91,10 @@ _MODULES = {
     "reconcile": ("Reconciled", "sync"),
 }
 
-__all__ = [
-    "AsyncClient",
-    "AuthenticationError",
-    "BackupError",
-    "BackupInfo",
-    "Behind",
-    "BloomFilter",
-    "BoundedCounter",
-    "Client",
-    "ClockDriftError",
-    "ClosedError",
-    "ConfigError",
-    "ConnectionLostError",
-    "CorruptionError",
-    "Counter",
-    "CursorError",
-    "CursorExpiredError",
-    "Damage",
-    "Database",
-    "DeadlineError",
-    "Document",
-    "EverwriteError",
-    "Flag",
-    "FormatError",
-    "GapError",
-    "HyperLogLog",
-    "InsufficientRightsError",
-    "JsonError",
-    "LockLostError",
-    "LockedError",
-    "LogCutError",
-    "MapView",
-    "MaxRegister",
-    "MinRegister",
-    "MultiRegister",
-    "NotAnIntegerError",
-    "Outcome",
-    "OverflowError",
-    "PeerError",
-    "ProtocolError",
-    "ReadOnlyError",
-    "ReadTimeout",
-    "Reconciled",
-    "Report",
-    "SequenceView",
-    "ServerError",
-    "SetView",
-    "Snapshot",
-    "SortedSet",
-    "Stability",
-    "Stale",
-    "StorageError",
-    "TokenError",
-    "TooLargeError",
-    "Unavailable",
-    "UnreachableError",
-    "VersionVector",
-    "WriteTimeout",
-    "WrongTypeError",
-    "open",
-    "restore",
-    "sync",
-]
+# Type checkers go by the `as` of the imports instead.
+if not TYPE_CHECKING:
+    __all__ = [name for name, value in [*globals().items()] if getattr(value, "__module__", "") == "everwrite.errors"]
+    __all__ += [name for names in _MODULES.values() for name in names]
 
 
 def __getattr__(name: str) -> Any:
@@ -155,4 +107,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return [*__all__, "__version__"]
+    return [*globals()["__all__"], "__version__"]

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import operator
 import re
 from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping, ValuesView
-from typing import SupportsIndex
 
 from everwrite.api.register_views import View
 from everwrite.bindings import access
 from everwrite.bindings.access import as_bytes
-from everwrite.errors import NotAnIntegerError, OverflowError, shown_key
+from everwrite.errors import NotAnIntegerError, shown_key
 from everwrite.replica.store import Store
+from everwrite.util.integers import int64
 
 __all__ = ["Counter", "MapView", "PagedItems", "PagedValues", "SetView"]
 
@@ -33,7 +32,7 @@ class Counter(View):
         Raises WrongTypeError when the key holds a set or map, NotAnIntegerError when it holds
         other text, OverflowError when the result would leave 64 bits.
         """
-        return access.increment(self._store, self.key, _int64(n))
+        return access.increment(self._store, self.key, int64(n, "amount"))
 
     def decrement(self, n: int = 1) -> int:
         """Subtract `n`; returns the new value. Raises as `increment`."""
@@ -138,7 +137,7 @@ class MapView(View, MutableMapping[bytes, bytes]):
 
     def increment(self, field: bytes, n: int = 1) -> int:
         """Add `n` to a field (absent: 0); returns the new value. Raises as `Counter.increment`."""
-        return access.map_increment(self._store, self.key, as_bytes(field), _int64(n))
+        return access.map_increment(self._store, self.key, as_bytes(field), int64(n, "amount"))
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
         """Fields and values in byte order of the fields. Writing and deleting meanwhile is allowed."""
@@ -158,13 +157,6 @@ class MapView(View, MutableMapping[bytes, bytes]):
 
     def __len__(self) -> int:
         return access.cardinality(self._store, self.key, "map")
-
-
-def _int64(n: SupportsIndex) -> int:
-    number = operator.index(n)
-    if -(1 << 63) <= number < 1 << 63:
-        return number
-    raise OverflowError(f"the amount is {n!r}; it must be an integer of 64 bits with sign")
 
 
 def _elements(store: Store, key: bytes, of: str) -> Iterator[tuple[bytes, bytes]]:

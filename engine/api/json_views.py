@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Callable
 from typing import Any, ClassVar, Literal, TypeVar
 
@@ -12,6 +11,7 @@ from everwrite.bindings.postponed_writes import await_room
 from everwrite.documents import operations
 from everwrite.documents.paths import compile_path
 from everwrite.errors import JsonError, ReadOnlyError
+from everwrite.util.integers import array_index
 
 __all__ = ["Document"]
 
@@ -114,15 +114,15 @@ class Document(View):
 
     def insert(self, path: str, index: int, *values: object) -> list[int | None]:
         """Insert values into arrays before `index`, and return their lengths. Raises `JsonError` out of bounds."""
-        return self._run(operations.insert, path, _index(index), values, writes=True)
+        return self._run(operations.insert, path, array_index(index), values, writes=True)
 
     def pop(self, path: str, index: int = -1) -> list[Any]:
         """Remove the item nearest to `index` from arrays, and return the items. Other matches add nothing."""
-        return [each[0] for each in self._run(operations.pop, path, _index(index), writes=True) if each]
+        return [each[0] for each in self._run(operations.pop, path, array_index(index), writes=True) if each]
 
     def trim(self, path: str, start: int, stop: int) -> list[int | None]:
         """Keep the items of arrays from `start` to `stop`, both included, and return their lengths."""
-        return self._run(operations.trim, path, _index(start), _index(stop), writes=True)
+        return self._run(operations.trim, path, array_index(start), array_index(stop), writes=True)
 
     def _run(
         self,
@@ -150,8 +150,3 @@ def _text(path: object) -> str:
     if not isinstance(path, str):
         raise TypeError(f"a JSON path is a str, not {type(path).__name__}")
     return path
-
-
-def _index(index: int) -> int:
-    """No array is longer than these bounds."""
-    return max(-(1 << 62), min(operator.index(index), 1 << 62))

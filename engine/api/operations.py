@@ -9,11 +9,11 @@ from itertools import batched
 from typing import TYPE_CHECKING, Any
 
 from everwrite.api import expiry, garbage_collection
-from everwrite.api.reads import Reads
+from everwrite.api.reads import Reads, Views
 from everwrite.bindings import siblings
 from everwrite.bindings.access import as_bytes
 from everwrite.bindings.postponed_writes import await_room
-from everwrite.bindings.write_batch import WriteBatch
+from everwrite.bindings.write_batch import WriteBatch, recording
 from everwrite.crdt.clock import merge
 from everwrite.crdt.stability import Stability
 from everwrite.crdt.version_vector import VersionVector
@@ -30,6 +30,17 @@ if TYPE_CHECKING:
 __all__ = ["Operations"]
 
 _DELETED_AT_ONCE = 1000
+
+
+class Batch(WriteBatch, Views):
+    """A `WriteBatch` with the views of all types. Only their writing methods exist, and those return None."""
+
+    __slots__ = ()
+
+
+for _name, _accessor in vars(Views).items():
+    if not _name.startswith("_"):
+        setattr(Batch, _name, recording(_accessor))
 
 
 class Operations(Reads, MutableMapping[bytes, bytes]):
@@ -52,9 +63,9 @@ class Operations(Reads, MutableMapping[bytes, bytes]):
         for page in batched(store._keys(b""), _DELETED_AT_ONCE, strict=False):
             store.delete_many([key for key, _ in page])
 
-    def batch(self) -> WriteBatch:
+    def batch(self) -> Batch:
         """A batch of operations that take effect together or not at all: `with db.batch() as batch: ...`."""
-        return WriteBatch(self._store)
+        return Batch(self._store)
 
     def resolve(self, key: bytes, value: bytes, context: Mapping[int, int]) -> None:
         """Write a value in the place of those that a context of `siblings` has seen, and of no others.

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import ClassVar, Literal, SupportsIndex, overload
+from typing import ClassVar, Literal, NoReturn, SupportsIndex, overload
 
 from everwrite.api.register_views import View
 from everwrite.bindings import access, ordered_access, rank_access
 from everwrite.bindings.access import as_bytes
-from everwrite.errors import OverflowError, shown_key
+from everwrite.errors import shown_key
 from everwrite.replica.store import Store
+from everwrite.util.integers import int64
 
 __all__ = ["BoundedCounter", "SequenceView", "SortedSet"]
 
@@ -172,10 +173,7 @@ class SortedSet(View):
 
         Raises IndexError when there is none.
         """
-        found = rank_access.sorted_set_at(self._store, self.key, *_from_end(rank))
-        if found is None:
-            raise IndexError(f"sorted set {shown_key(self.key)} has no member with the rank {rank}")
-        return found
+        return rank_access.sorted_set_at(self._store, self.key, *_from_end(rank)) or self._no_rank(rank)
 
     def ranks(
         self, start: int | None = None, stop: int | None = None, step: int | None = None
@@ -200,10 +198,7 @@ class SortedSet(View):
 
         Raises IndexError when there is none.
         """
-        found = rank_access.sorted_set_pop_at(self._store, self.key, *_from_end(rank))
-        if found is None:
-            raise IndexError(f"sorted set {shown_key(self.key)} has no member with the rank {rank}")
-        return found
+        return rank_access.sorted_set_pop_at(self._store, self.key, *_from_end(rank)) or self._no_rank(rank)
 
     def discard_ranks(self, start: int | None = None, stop: int | None = None) -> int:
         """Remove the members with the ranks `[start:stop]` of a list, together as one update; returns how many.
@@ -219,6 +214,9 @@ class SortedSet(View):
     def pop_last(self) -> tuple[bytes, float]:
         """Remove and return the member with the greatest score; raises KeyError when there is none."""
         return self._pop(True)
+
+    def _no_rank(self, rank: int) -> NoReturn:
+        raise IndexError(f"sorted set {shown_key(self.key)} has no member with the rank {rank}")
 
     def _pop(self, from_end: bool) -> tuple[bytes, float]:
         found = ordered_access.sorted_set_pop(self._store, self.key, from_end, 1)
@@ -271,9 +269,7 @@ class BoundedCounter(View):
 
     def __init__(self, store: Store, key: bytes, minimum: int = 0) -> None:
         super().__init__(store, key)
-        if not -(1 << 63) <= minimum < 1 << 63:
-            raise OverflowError(f"the minimum is {minimum}; it must be an integer of 64 bits with sign")
-        self._minimum = minimum
+        self._minimum = int64(minimum, "minimum")
 
     def increment(self, n: int = 1) -> int:
         """Add `n`, which is positive, and hold as many more rights; returns the new value.
@@ -336,12 +332,9 @@ class BoundedCounter(View):
 
 
 def _amount(n: SupportsIndex) -> int:
-    n = operator.index(n)
-    if n <= 0:
+    if operator.index(n) <= 0:
         raise ValueError(f"the amount is {n!r}; it must be positive")
-    if n >= 1 << 63:
-        raise OverflowError(f"the amount is {n!r}; it must be less than 2**63")
-    return n
+    return int64(n, "amount")
 
 
 class SequenceView(View, Sequence[bytes]):
@@ -390,10 +383,7 @@ class SequenceView(View, Sequence[bytes]):
     def __getitem__(self, index: int | slice[int | None, int | None, int | None]) -> bytes | list[bytes]:
         if isinstance(index, slice):
             return [value for _, value in rank_access.sequence_slice(self._store, self.key, index)]
-        found = ordered_access.sequence_at(self._store, self.key, *_from_end(index))
-        if found is None:
-            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
-        return found[1]
+        return (ordered_access.sequence_at(self._store, self.key, *_from_end(index)) or self._no_item(index))[1]
 
     def __iter__(self) -> Iterator[bytes]:
         """The values in order. Writing meanwhile is allowed."""
@@ -422,10 +412,7 @@ class SequenceView(View, Sequence[bytes]):
 
     def position(self, index: int) -> bytes:
         """The position of the item with this index. Raises IndexError when there is none."""
-        found = ordered_access.sequence_at(self._store, self.key, *_from_end(index))
-        if found is None:
-            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
-        return found[0]
+        return (ordered_access.sequence_at(self._store, self.key, *_from_end(index)) or self._no_item(index))[0]
 
     def index_of(self, position: bytes) -> int:
         """How many items lie before a position: the index of its item, or where it would be if it is removed.
@@ -493,10 +480,7 @@ class SequenceView(View, Sequence[bytes]):
 
     def pop(self, index: int = -1) -> bytes:
         """Remove the item with this index and return its value. Raises IndexError when there is none."""
-        found = ordered_access.sequence_pop(self._store, self.key, *_from_end(index))
-        if found is None:
-            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
-        return found[1]
+        return (ordered_access.sequence_pop(self._store, self.key, *_from_end(index)) or self._no_item(index))[1]
 
     def popleft(self) -> bytes:
         """Remove the first item and return its value. Raises IndexError when there is none."""
@@ -506,13 +490,16 @@ class SequenceView(View, Sequence[bytes]):
         if isinstance(index, slice):
             raise TypeError("a slice can't be replaced as a whole: delete it, and insert_all at its start")
         if not ordered_access.sequence_set_at(self._store, self.key, *_from_end(index), as_bytes(value)):
-            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
+            self._no_item(index)
 
     def __delitem__(self, index: int | slice[int | None, int | None, int | None]) -> None:
         if isinstance(index, slice):
             rank_access.sequence_slice(self._store, self.key, index, True)
         else:
             self.pop(index)
+
+    def _no_item(self, index: int) -> NoReturn:
+        raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
 
 
 def _from_end(index: SupportsIndex) -> tuple[int, bool]:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.api.json_views import Document
 
-__all__ = ["Reads"]
+__all__ = ["Reads", "Views"]
 
 
 class _Keys(KeysView[bytes]):
@@ -29,33 +29,14 @@ class _Keys(KeysView[bytes]):
         return iter(self._mapping)
 
 
-class Reads(Mapping[bytes, bytes]):
-    """A mixin for a store, or for a `ReadHandle`, whose own `_store` then hides the property."""
+class Views:
+    """The views of a key as each type: a mixin for a store, or for a handle, whose own `_store` hides the property."""
+
+    __slots__ = ()
 
     @property
     def _store(self) -> Database:
         return cast("Database", self)
-
-    def __hash__(self) -> int:
-        return id(self)
-
-    def __eq__(self, other: object) -> bool:
-        return self is other
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("a store can't be copied or pickled: open its directory where it is needed, or take a backup")
-
-    def keys(self) -> KeysView[bytes]:
-        """A view of the keys of registers and counters, in byte order."""
-        return _Keys(self)
-
-    def items(self) -> ItemsView[bytes, bytes]:
-        """A view of registers and counters with their keys, in byte order of the keys."""
-        return PagedItems(self, self._store.scan)
-
-    def values(self) -> ValuesView[bytes]:
-        """A view of the values of registers and counters, in byte order of the keys."""
-        return PagedValues(self, lambda: self._store.scan(keys=False))
 
     def counter(self, key: bytes) -> Counter:
         """The counter at `key`; it exists from its first increment on."""
@@ -110,6 +91,31 @@ class Reads(Mapping[bytes, bytes]):
         from everwrite.api.json_views import Document  # slow to load
 
         return Document(self._store, as_bytes(key))
+
+
+class Reads(Views, Mapping[bytes, bytes]):
+    """A mixin for a store, or for a `ReadHandle`."""
+
+    def __hash__(self) -> int:
+        return id(self)
+
+    def __eq__(self, other: object) -> bool:
+        return self is other
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a store can't be copied or pickled: open its directory where it is needed, or take a backup")
+
+    def keys(self) -> KeysView[bytes]:
+        """A view of the keys of registers and counters, in byte order."""
+        return _Keys(self)
+
+    def items(self) -> ItemsView[bytes, bytes]:
+        """A view of registers and counters with their keys, in byte order of the keys."""
+        return PagedItems(self, self._store.scan)
+
+    def values(self) -> ValuesView[bytes]:
+        """A view of the values of registers and counters, in byte order of the keys."""
+        return PagedValues(self, lambda: self._store.scan(keys=False))
 
     def kind(self, key: bytes) -> str:
         """What `key` holds: "none", "string", "set", "map", or another of `kinds.KIND_NAMES`."""

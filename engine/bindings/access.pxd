@@ -3,7 +3,11 @@
 from cpython.bytes cimport PyBytes_Check
 
 from everwrite.replica.store cimport Store
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Slice, slice_of
+
+cdef extern from "Python.h":
+    const char* immutable_data "PyBytes_AS_STRING"(object data) noexcept nogil
+    Py_ssize_t immutable_size "PyBytes_GET_SIZE"(object data) noexcept nogil
 
 
 # The end of a read that holds the lock: lets go of it, and gives the value for status 1, None for 0; else it raises.
@@ -15,3 +19,8 @@ cdef object copied_bytes(object value)
 cdef inline object to_bytes(object value):
     """`value` if it is bytes, else `copied_bytes`."""
     return value if PyBytes_Check(value) else copied_bytes(value)
+
+
+cdef inline Slice borrowed(bytes data) noexcept nogil:
+    """The content of an argument. It needs no GIL, because the caller holds the object and bytes never change."""
+    return slice_of(immutable_data(data), immutable_size(data))

@@ -54,10 +54,9 @@ def get(Store store not None, bytes key not None):
     """The value of a register or counter, or None. Raises WrongTypeError for a set or map."""
     cdef Slice value
     cdef int status
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_get(store.keyspace, name, &value)
+        status = op_get(store.keyspace, borrowed(key), &value)
     return released(store, status, value)
 
 
@@ -65,10 +64,9 @@ def delete(Store store not None, bytes key not None):
     """Remove a key of any type. Returns whether it existed."""
     cdef int status
     cdef int committed
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_delete(store.keyspace, name)
+        status = op_delete(store.keyspace, borrowed(key))
         committed = store.committer.commit_held()
     return store.committer.settle(status, committed) == 1
 
@@ -76,10 +74,9 @@ def delete(Store store not None, bytes key not None):
 def kind(Store store not None, bytes key not None):
     """What the key holds: one of `table.KIND_NAMES`."""
     cdef int status
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_type(store.keyspace, name)
+        status = op_type(store.keyspace, borrowed(key))
         store.unlock()
     return KIND_NAMES[store._check(status)]
 
@@ -87,10 +84,9 @@ def kind(Store store not None, bytes key not None):
 def deadline(Store store not None, bytes key not None):
     """When the key expires, Unix ms; None without a deadline or without the key."""
     cdef int64_t at
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        at = op_deadline(store.keyspace, name)
+        at = op_deadline(store.keyspace, borrowed(key))
         store.unlock()
     if at < -100:
         store._check(<int>(at + 100))
@@ -105,10 +101,9 @@ def increment(Store store not None, bytes key not None, int64_t amount):
     cdef int status
     cdef int committed
     cdef int64_t result = 0
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_increment(store.keyspace, name, amount, &result)
+        status = op_increment(store.keyspace, borrowed(key), amount, &result)
         committed = store.committer.commit_held()
     store.committer.settle(status, committed)
     return result
@@ -141,7 +136,6 @@ def remove_elements(Store store not None, bytes key not None, str of, names not 
 
     Elements of a set, fields of a map, members of a sorted set, positions of a sequence. Returns how many were there.
     """
-    cdef Slice name = bytes_slice(key)
     cdef int64_t removed = 0
     cdef int kind = KIND_NUMBERS[of]
     cdef int status
@@ -150,7 +144,7 @@ def remove_elements(Store store not None, bytes key not None, str of, names not 
     cdef Slice* slices = bytes_slices(names)
     with nogil:
         store.lock()
-        status = op_remove_elements(store.keyspace, name, kind, slices, count, &removed)
+        status = op_remove_elements(store.keyspace, borrowed(key), kind, slices, count, &removed)
         committed = store.committer.commit_held()
     free(slices)
     store.committer.settle(status, committed)
@@ -166,11 +160,9 @@ def set_add(Store store not None, bytes key not None, elements):
 def set_contains(Store store not None, bytes key not None, bytes element not None):
     """Whether a set holds an element."""
     cdef int status
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(element)
     with nogil:
         store.lock()
-        status = op_set_contains(store.keyspace, name, item)
+        status = op_set_contains(store.keyspace, borrowed(key), borrowed(element))
         store.unlock()
     return store._check(status) == 1
 
@@ -180,10 +172,9 @@ def cardinality(Store store not None, bytes key not None, str of):
     cdef int64_t count = 0
     cdef int status
     cdef int wanted = KIND_NUMBERS[of]
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_cardinality(store.keyspace, name, wanted, &count)
+        status = op_cardinality(store.keyspace, borrowed(key), wanted, &count)
         store.unlock()
     store._check(status)
     return count
@@ -195,13 +186,11 @@ def elements(Store store not None, bytes key not None, str of, bytes start=b"", 
     cdef Slice item
     cdef Slice value
     cdef int wanted = KIND_NUMBERS[of]
-    cdef Slice name = bytes_slice(key)
-    cdef Slice first = bytes_slice(start)
     cdef int status
     found = []
     with nogil:
         store.lock()
-        status = elements_open_from(store.keyspace, name, wanted, first, &it)
+        status = elements_open_from(store.keyspace, borrowed(key), wanted, borrowed(start), &it)
     try:
         while status == 1 and len(found) < limit:
             with nogil:
@@ -225,11 +214,9 @@ def map_get(Store store not None, bytes key not None, bytes field not None):
     """The value of a map's field, or None."""
     cdef Slice value
     cdef int status
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(field)
     with nogil:
         store.lock()
-        status = op_map_get(store.keyspace, name, item, &value)
+        status = op_map_get(store.keyspace, borrowed(key), borrowed(field), &value)
     return released(store, status, value)
 
 
@@ -238,11 +225,9 @@ def map_increment(Store store not None, bytes key not None, bytes field not None
     cdef int64_t result = 0
     cdef int status
     cdef int committed
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(field)
     with nogil:
         store.lock()
-        status = op_map_increment(store.keyspace, name, item, amount, &result)
+        status = op_map_increment(store.keyspace, borrowed(key), borrowed(field), amount, &result)
         committed = store.committer.commit_held()
     store.committer.settle(status, committed)
     return result
@@ -252,10 +237,9 @@ def has_field_ttls(Store store not None, bytes key not None):
     """Whether a field of the key may have a TTL."""
     cdef int status
     cdef bint found
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_type(store.keyspace, name)
+        status = op_type(store.keyspace, borrowed(key))
         found = store.keyspace.head.field_deadline != 0
         store.unlock()
     return store._check(status) > 0 and found
@@ -267,11 +251,10 @@ def keys(Store store not None, bytes start=b"", size_t limit=1000):
     cdef Slice key
     cdef int what = 0
     cdef int status = 1
-    cdef Slice first = bytes_slice(start)
     found = []
     with nogil:
         store.lock()
-        it = key_scan_open(store.keyspace, first)
+        it = key_scan_open(store.keyspace, borrowed(start))
     try:
         if it == NULL:
             raise MemoryError("out of memory for a scan")
@@ -321,12 +304,11 @@ def keep_system_resident(Store store not None):
 
 def system_get(Store store not None, bytes name not None):
     """The value of a system register, or None."""
-    cdef Slice key = bytes_slice(name)
     cdef int status
     found = None
     with nogil:
         store.lock()
-        status = Status.ERR_FAILED if store.errors.failed else store.keyspace.load(SPACE_SYSTEM, key)
+        status = Status.ERR_FAILED if store.errors.failed else store.keyspace.load(SPACE_SYSTEM, borrowed(name))
     try:
         if status == 1 and store.keyspace.head.has_register and not store.keyspace.head.tombstone:
             found = store.keyspace.head.value.data[: store.keyspace.head.value.size]

@@ -5,6 +5,7 @@ from libc.stdlib cimport free
 
 import operator
 
+from everwrite.bindings.access cimport borrowed
 from everwrite.crdt.state cimport KIND_BLOOM
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.keyspace cimport Keyspace
@@ -13,7 +14,7 @@ from everwrite.types.bloom.filters cimport FilterInfo, filter_has, filter_info, 
 from everwrite.types.bloom.layers cimport (
     FILTER_CAPACITY_MAX, FILTER_ERROR_RATE_MIN, FilterParameters, default_parameters,
 )
-from everwrite.util.arguments cimport bytes_slice, bytes_slices
+from everwrite.util.arguments cimport bytes_slices
 from everwrite.util.coding cimport Slice
 
 from everwrite.bindings.postponed_writes import repeats_postponed
@@ -28,11 +29,10 @@ def bloom_reserve(Store store not None, bytes key not None, double error_rate, c
     if not 0 < operator.index(capacity) <= FILTER_CAPACITY_MAX:
         raise ValueError(f"capacity is {capacity}; it must be between 1 and {FILTER_CAPACITY_MAX}")
     cdef FilterParameters parameters = FilterParameters(error_rate, capacity, expansion, capacity, 0)
-    cdef Slice name = bytes_slice(key)
     cdef int status
     with nogil:
         store.lock()
-        status = op_filter_reserve(store.keyspace, name, &parameters)
+        status = op_filter_reserve(store.keyspace, borrowed(key), &parameters)
         store.unlock()
     store.committer.checked_commit(status)
     return status > 0
@@ -52,7 +52,6 @@ cdef int64_t _add_atomically(Keyspace keys, Slice key, Slice* items, size_t coun
 @repeats_postponed
 def bloom_add(Store store not None, bytes key not None, items):
     """Add items (a sequence of bytes), and return for each whether it was new. Raises TooLargeError once it is full."""
-    cdef Slice name = bytes_slice(key)
     cdef size_t count = len(items)
     cdef bytearray added = bytearray(count)
     cdef uint8_t* flags = added
@@ -60,7 +59,7 @@ def bloom_add(Store store not None, bytes key not None, items):
     cdef int64_t done
     with nogil:
         store.lock()
-        done = _add_atomically(store.keyspace, name, slices, count, flags)
+        done = _add_atomically(store.keyspace, borrowed(key), slices, count, flags)
         store.unlock()
     free(slices)
     store.committer.checked_commit(<int>min(done, 0))
@@ -71,7 +70,6 @@ def bloom_add(Store store not None, bytes key not None, items):
 
 def bloom_contains(Store store not None, bytes key not None, items):
     """For each item (bytes), whether it may have been added."""
-    cdef Slice name = bytes_slice(key)
     cdef size_t i, count = len(items)
     cdef bytearray found = bytearray(count)
     cdef uint8_t* flags = found
@@ -79,7 +77,7 @@ def bloom_contains(Store store not None, bytes key not None, items):
     cdef int status
     with nogil:
         store.lock()
-        status = store.keyspace.begin_as(name, KIND_BLOOM)
+        status = store.keyspace.begin_as(borrowed(key), KIND_BLOOM)
         for i in range(count if status > 0 else 0):
             if (status := filter_has(store.keyspace, slices[i])) < 0:
                 break
@@ -92,12 +90,11 @@ def bloom_contains(Store store not None, bytes key not None, items):
 
 def bloom_info(Store store not None, bytes key not None):
     """The error rate, capacity, whether it scales, items and stored bytes of a filter; None without the key."""
-    cdef Slice name = bytes_slice(key)
     cdef FilterInfo info
     cdef int status
     with nogil:
         store.lock()
-        status = store.keyspace.begin_as(name, KIND_BLOOM)
+        status = store.keyspace.begin_as(borrowed(key), KIND_BLOOM)
         if status > 0:
             status = filter_info(store.keyspace, &info) or 1
         store.unlock()

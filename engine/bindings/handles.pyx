@@ -20,14 +20,11 @@ cdef class ReadHandle:
         pass
 
     def __getitem__(self, key):
-        found = self._store.lookup(key, None)
-        if found is None:
-            raise KeyError(key)
-        return found
+        return self._store.lookup(key, None, True)
 
     def get(self, key, default=None, /):
         """The value of a register or counter, or `default` if the key does not exist. Raises WrongTypeError."""
-        return self._store.lookup(key, default)
+        return self._store.lookup(key, default, False)
 
     def __contains__(self, key):
         return key in self._store

@@ -10,10 +10,10 @@ from everwrite.util.coding cimport Slice
 
 
 cdef class StoreMapping(Store):
-    cdef object lookup(self, object key, object default)                     # the value, or `default`
+    cdef object lookup(self, object key, object default, bint required)      # if absent: `default`, or KeyError
     cdef int write(self, object key, object value, int64_t deadline_ms) except -1
     cdef bint erase(self, object key) except -1                              # whether it existed
     cdef bint _change_deadline(self, object key, int64_t deadline_ms) except -1
     cdef int64_t deadline_after(self, object ttl) except -1
 
-    cdef object _wait_for(self, Slice name, bint erase, object default)
+    cdef object _wait_for(self, Slice name, bint erase)

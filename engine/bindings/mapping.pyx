@@ -40,14 +40,14 @@ cdef class StoreMapping(Store):
 
     # ---- the lock and the operations under it ----
 
-    cdef object lookup(self, object key, object default):
+    cdef object lookup(self, object key, object default, bint required):
         # Assigning `to_bytes(key)` to the argument would cost 5% of a read in reference counts.
         if not PyBytes_Check(key):
-            return self.lookup(copied_bytes(key), default)
+            return self.lookup(copied_bytes(key), default, required)
         cdef Slice name = bytes_slice(key)
         cdef Slice value
         cdef PyObject* raw = NULL
-        cdef int status
+        cdef int status = Status.WOULD_BLOCK
         if self.trylock():
             status = get_quick(self.keyspace, name, 0, &value)
             if status == 1:
@@ -57,14 +57,16 @@ cdef class StoreMapping(Store):
                 if raw == NULL:
                     raise MemoryError(f"out of memory for a value of {value.size} bytes")
                 return _take(raw)
-            if status == 0:
-                return default
-            if status != Status.WOULD_BLOCK:
-                self._check(status)
-        return self._wait_for(name, False, default)
+        if status != Status.WOULD_BLOCK:
+            self._check(status)
+        elif (found := self._wait_for(name, False)) is not None:
+            return found
+        if required:
+            raise KeyError(key)
+        return default
 
-    cdef object _wait_for(self, Slice name, bint erase, object default):
-        """The value of a key, or `default`; with `erase`, it is deleted then. Without the GIL."""
+    cdef object _wait_for(self, Slice name, bint erase):
+        """The value of a key, or None; with `erase`, it is deleted then. Without the GIL."""
         cdef Buffer copy
         cdef Slice value
         cdef int status
@@ -84,7 +86,7 @@ cdef class StoreMapping(Store):
         try:
             if self.committer.settle(status, committed) if erase else self._check(status):
                 return slice_bytes(buffer_slice(&copy))
-            return default
+            return None
         finally:
             buffer_free(&copy)
 
@@ -133,14 +135,11 @@ cdef class StoreMapping(Store):
 
     def __getitem__(self, key):
         """The value of a register, or a counter's as decimal text. Raises KeyError, and WrongTypeError for a set."""
-        found = self.lookup(key, None)
-        if found is None:
-            raise KeyError(key)
-        return found
+        return self.lookup(key, None, True)
 
     def get(self, key, default=None, /):
         """The value of a register or counter, or `default` when the key doesn't exist. Raises WrongTypeError."""
-        return self.lookup(key, default)
+        return self.lookup(key, default, False)
 
     def __contains__(self, key):
         """Whether the key holds a register or counter."""
@@ -187,10 +186,10 @@ cdef class StoreMapping(Store):
         Raises WrongTypeError, and leaves everything as it is, when the key holds a set or map.
         """
         key = to_bytes(key)
-        found = self._wait_for(bytes_slice(key), True, default)
-        if found is _missing:
+        found = self._wait_for(bytes_slice(key), True)
+        if found is None and default is _missing:
             raise KeyError(key)
-        return found
+        return default if found is None else found
 
     def setdefault(self, key, default, /):
         """The value of a register or counter; when the key doesn't exist, `default` (bytes), which is written first."""

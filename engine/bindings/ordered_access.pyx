@@ -7,7 +7,7 @@ status into an exception.
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free, malloc
 
-from everwrite.bindings.access cimport released
+from everwrite.bindings.access cimport borrowed, released
 from everwrite.crdt.positions cimport place_name
 from everwrite.crdt.state cimport KIND_BOUNDED, KIND_SORTED_SET, SPACE_ELEMENT, element_key, wide_t
 from everwrite.keys.collections cimport op_remove_elements
@@ -49,7 +49,6 @@ def sorted_set_add(Store store not None, bytes key not None, scores not None, co
     `condition`: only "absent" or "present" members, or those whose score it makes "greater" or "less"
     (and absent ones). Returns how many members are new, and how many have another score than before, those included.
     """
-    cdef Slice name = bytes_slice(key)
     cdef int64_t added = 0
     cdef int64_t changed = 0
     cdef int status
@@ -66,7 +65,7 @@ def sorted_set_add(Store store not None, bytes key not None, scores not None, co
             values[i] = score
         with nogil:
             store.lock()
-            status = op_sorted_set_add(store.keyspace, name, members, values, count, flags, &added, &changed)
+            status = op_sorted_set_add(store.keyspace, borrowed(key), members, values, count, flags, &added, &changed)
             store.unlock()
     finally:
         free(values)
@@ -77,12 +76,10 @@ def sorted_set_add(Store store not None, bytes key not None, scores not None, co
 
 def sorted_set_increment(Store store not None, bytes key not None, bytes member not None, double amount):
     """Add to a member's score (absent: 0). Returns the new score."""
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(member)
     cdef int status
     with nogil:
         store.lock()
-        status = op_sorted_set_increment(store.keyspace, name, item, &amount)
+        status = op_sorted_set_increment(store.keyspace, borrowed(key), borrowed(member), &amount)
         store.unlock()
     store.committer.checked_commit(status)
     return amount
@@ -90,13 +87,11 @@ def sorted_set_increment(Store store not None, bytes key not None, bytes member 
 
 def sorted_set_score(Store store not None, bytes key not None, bytes member not None):
     """The score of a member, or None."""
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(member)
     cdef double score = 0.0
     cdef int status
     with nogil:
         store.lock()
-        status = op_sorted_set_score(store.keyspace, name, item, &score)
+        status = op_sorted_set_score(store.keyspace, borrowed(key), borrowed(member), &score)
         store.unlock()
     return score if store._check(status) else None
 
@@ -123,7 +118,6 @@ cdef list _members(
 ):
     """What `sorted_set_range` returns. Needs the lock."""
     cdef Members* it = NULL
-    cdef Slice name = bytes_slice(key)
     cdef Slice member
     cdef Slice edge
     cdef const Slice* behind = NULL
@@ -133,7 +127,7 @@ cdef list _members(
         edge = bytes_slice(after)
         behind = &edge
     with nogil:
-        status[0] = members_open(store.keyspace, name, first, last, reverse, behind, False, &it)
+        status[0] = members_open(store.keyspace, borrowed(key), first, last, reverse, behind, False, &it)
     try:
         while status[0] == 1 and len(found) < limit:
             with nogil:
@@ -148,7 +142,6 @@ cdef list _members(
 def sorted_set_pop(Store store not None, bytes key not None, bint from_end, size_t limit):
     """Take out up to `limit` members with the least (or, from the end, the greatest) scores: (member, score) each."""
     cdef double first = float("inf") if from_end else float("-inf")
-    cdef Slice name = bytes_slice(key)
     cdef Slice* slices = NULL
     cdef int64_t removed = 0
     cdef size_t count
@@ -162,7 +155,7 @@ def sorted_set_pop(Store store not None, bytes key not None, bint from_end, size
             members = [member for member, _ in found]
             slices = bytes_slices(members)
             with nogil:
-                status = op_remove_elements(store.keyspace, name, KIND_SORTED_SET, slices, count, &removed)
+                status = op_remove_elements(store.keyspace, borrowed(key), KIND_SORTED_SET, slices, count, &removed)
     finally:
         free(slices)
         store.unlock()
@@ -174,12 +167,11 @@ def sorted_set_pop(Store store not None, bytes key not None, bint from_end, size
 
 def bounded_increment(Store store not None, bytes key not None, int64_t minimum, uint64_t amount):
     """Add to a bounded counter, which is created with this minimum where there is none. Returns the new value."""
-    cdef Slice name = bytes_slice(key)
     cdef int64_t value = 0
     cdef int status
     with nogil:
         store.lock()
-        status = store.bounded_counters.increment(name, minimum, amount, &value)
+        status = store.bounded_counters.increment(borrowed(key), minimum, amount, &value)
         store.unlock()
     store.committer.checked_commit(status)
     return value
@@ -187,23 +179,21 @@ def bounded_increment(Store store not None, bytes key not None, int64_t minimum,
 
 def bounded_decrement(Store store not None, bytes key not None, uint64_t amount):
     """Subtract from a bounded counter. Returns the new value. Raises InsufficientRightsError, and changes nothing."""
-    cdef Slice name = bytes_slice(key)
     cdef int64_t value = 0
     cdef int status
     with nogil:
         store.lock()
-        status = store.bounded_counters.decrement(name, amount, &value)
+        status = store.bounded_counters.decrement(borrowed(key), amount, &value)
     _end_spending(store, key, status, amount, "decrement by")
     return value
 
 
 def bounded_transfer(Store store not None, bytes key not None, uint64_t target, uint64_t amount):
     """Hand rights of this store over to another origin. Raises InsufficientRightsError; nothing has changed then."""
-    cdef Slice name = bytes_slice(key)
     cdef int status
     with nogil:
         store.lock()
-        status = store.bounded_counters.transfer(name, target, amount)
+        status = store.bounded_counters.transfer(borrowed(key), target, amount)
     _end_spending(store, key, status, amount, "transfer")
 
 
@@ -251,12 +241,11 @@ cdef dict _rights(Store store):
 
 def bounded_reclaim(Store store not None, bytes key not None, uint64_t since=0):
     """Take over what earlier incarnations of this store still hold, from the origin `since` on. Returns how much."""
-    cdef Slice name = bytes_slice(key)
     cdef uint64_t amount = 0
     cdef int status
     with nogil:
         store.lock()
-        status = store.bounded_counters.reclaim(name, since, &amount)
+        status = store.bounded_counters.reclaim(borrowed(key), since, &amount)
         store.unlock()
     store.committer.checked_commit(status)
     return amount
@@ -264,12 +253,11 @@ def bounded_reclaim(Store store not None, bytes key not None, uint64_t since=0):
 
 def bounded_state(Store store not None, bytes key not None):
     """(value, minimum, rights by origin) of a bounded counter, or None without the key."""
-    cdef Slice name = bytes_slice(key)
     cdef int status
     state = None
     with nogil:
         store.lock()
-        status = store.bounded_counters.read(name)
+        status = store.bounded_counters.read(borrowed(key))
     try:
         if status > 0:
             state = store.bounded_counters.value(), store.bounded_counters.minimum(), _rights(store)
@@ -342,7 +330,6 @@ def sequence_insert(Store store not None, bytes key not None, values not None, u
     """Insert values (a list of bytes) together, before the item with `index` (beyond the end: at the end), or
     before or after a position. Returns their positions.
     """
-    cdef Slice name = bytes_slice(key)
     cdef Slice place = slice_of(NULL, 0)
     cdef Slice* slices = NULL
     cdef int where = AT_INDEX
@@ -357,7 +344,7 @@ def sequence_insert(Store store not None, bytes key not None, values not None, u
     with nogil:
         store.lock()
         if count:
-            status = store.sequences.insert(name, where, place, index, slices, count)
+            status = store.sequences.insert(borrowed(key), where, place, index, slices, count)
     try:
         if status == Status.OK:
             for i in range(count):
@@ -374,7 +361,6 @@ def sequence_insert(Store store not None, bytes key not None, values not None, u
 def sequence_items(Store store not None, bytes key not None, size_t limit, bytes edge=None, bint reverse=False):
     """Up to `limit` items as (position, value), from one end, or those beyond the position `edge`."""
     cdef Items* it = NULL
-    cdef Slice name = bytes_slice(key)
     cdef Slice item
     cdef Slice value
     cdef Slice at
@@ -386,7 +372,7 @@ def sequence_items(Store store not None, bytes key not None, size_t limit, bytes
         beyond = &at
     with nogil:
         store.lock()
-        status = store.sequences.items_open(name, reverse, beyond, True, &it)
+        status = store.sequences.items_open(borrowed(key), reverse, beyond, True, &it)
     try:
         while status == 1 and len(found) < limit:
             with nogil:
@@ -403,14 +389,13 @@ def sequence_items(Store store not None, bytes key not None, size_t limit, bytes
 def sequence_at(Store store not None, bytes key not None, uint64_t index, bint from_end=False):
     """The item with this index, counted from the end or not, as (position, value); None beyond the ends."""
     cdef Items* it = NULL
-    cdef Slice name = bytes_slice(key)
     cdef Slice item
     cdef Slice value
     cdef int status
     found = None
     with nogil:
         store.lock()
-        status = store.sequences.items_open_at(name, index, from_end, &it, &item, &value)
+        status = store.sequences.items_open_at(borrowed(key), index, from_end, &it, &item, &value)
     try:
         if status == 1:
             found = item.data[: item.size], value.data[: value.size]
@@ -423,13 +408,11 @@ def sequence_at(Store store not None, bytes key not None, uint64_t index, bint f
 
 def sequence_index(Store store not None, bytes key not None, bytes position not None):
     """How many items lie before a position, whether an item is there or not."""
-    cdef Slice name = bytes_slice(key)
-    cdef Slice at = bytes_slice(position)
     cdef uint64_t index = 0
     cdef int status
     with nogil:
         store.lock()
-        status = store.sequences.index(name, at, &index)
+        status = store.sequences.index(borrowed(key), borrowed(position), &index)
         store.unlock()
     store._check(status)
     return index
@@ -437,26 +420,21 @@ def sequence_index(Store store not None, bytes key not None, bytes position not 
 
 def sequence_get(Store store not None, bytes key not None, bytes position not None):
     """The value at a position, or None."""
-    cdef Slice name = bytes_slice(key)
-    cdef Slice at = bytes_slice(position)
     cdef Slice value
     cdef int status
     with nogil:
         store.lock()
-        status = store.sequences.get(name, at, &value)
+        status = store.sequences.get(borrowed(key), borrowed(position), &value)
     return released(store, status, value)
 
 
 @repeats_postponed
 def sequence_set(Store store not None, bytes key not None, bytes position not None, bytes value not None):
     """Replace the value at a position. Returns whether an item was there."""
-    cdef Slice name = bytes_slice(key)
-    cdef Slice at = bytes_slice(position)
-    cdef Slice text = bytes_slice(value)
     cdef int status
     with nogil:
         store.lock()
-        status = store.sequences.set(name, at, text)
+        status = store.sequences.set(borrowed(key), borrowed(position), borrowed(value))
         store.unlock()
     return store.committer.checked_commit(status) == 1
 
@@ -464,25 +442,22 @@ def sequence_set(Store store not None, bytes key not None, bytes position not No
 @repeats_postponed
 def sequence_set_at(Store store not None, bytes key not None, uint64_t index, bint from_end, bytes value not None):
     """Replace the value of the item with this index, counted from the end or not. Returns whether there is one."""
-    cdef Slice name = bytes_slice(key)
-    cdef Slice text = bytes_slice(value)
     cdef int status
     with nogil:
         store.lock()
-        status = store.sequences.set_at(name, index, from_end, text)
+        status = store.sequences.set_at(borrowed(key), index, from_end, borrowed(value))
         store.unlock()
     return store.committer.checked_commit(status) == 1
 
 
 def sequence_pop(Store store not None, bytes key not None, uint64_t index, bint from_end):
     """Take out the item with this index, counted from the end or not: (position, value), or None beyond the ends."""
-    cdef Slice name = bytes_slice(key)
     cdef Slice value
     cdef int status
     found = None
     with nogil:
         store.lock()
-        status = store.sequences.pop(name, index, from_end, &value)
+        status = store.sequences.pop(borrowed(key), index, from_end, &value)
     try:
         if status == 1:
             found = store.sequences.item_name.data[: store.sequences.item_name.size], value.data[: value.size]

@@ -7,6 +7,7 @@ exception.
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free
 
+from everwrite.bindings.access cimport borrowed
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, head_count
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
@@ -28,13 +29,11 @@ cdef enum:
 
 def sorted_set_rank(Store store not None, bytes key not None, bytes member not None, bint reverse=False):
     """How many members come before (in reverse: behind) a member; None when it isn't there."""
-    cdef Slice name = bytes_slice(key)
-    cdef Slice item = bytes_slice(member)
     cdef uint64_t rank = 0
     cdef int status
     with nogil:
         store.lock()
-        status = op_sorted_set_rank(store.keyspace, name, item, &rank)
+        status = op_sorted_set_rank(store.keyspace, borrowed(key), borrowed(member), &rank)
         if status == 1 and reverse:
             rank = head_count(&store.keyspace.head, KIND_SORTED_SET) - 1 - rank
         store.unlock()
@@ -43,12 +42,11 @@ def sorted_set_rank(Store store not None, bytes key not None, bytes member not N
 
 def sorted_set_count(Store store not None, bytes key not None, double first, double last):
     """How many members have scores from `first` to `last`, both included."""
-    cdef Slice name = bytes_slice(key)
     cdef uint64_t count = 0
     cdef int status
     with nogil:
         store.lock()
-        status = op_sorted_set_count(store.keyspace, name, first, last, &count)
+        status = op_sorted_set_count(store.keyspace, borrowed(key), first, last, &count)
         store.unlock()
     store._check(status)
     return count
@@ -69,11 +67,10 @@ def sorted_set_at(Store store not None, bytes key not None, uint64_t rank, bint 
 
 cdef object _member_at(Store store, bytes key, uint64_t rank, bint from_end, int* status):
     """What `sorted_set_at` returns. Needs the lock."""
-    cdef Slice name = bytes_slice(key)
     cdef Slice member
     cdef double score = 0.0
     with nogil:
-        status[0] = op_sorted_set_at(store.keyspace, name, rank, from_end, &member, &score)
+        status[0] = op_sorted_set_at(store.keyspace, borrowed(key), rank, from_end, &member, &score)
     return (member.data[: member.size], score) if status[0] == 1 else None
 
 
@@ -120,7 +117,6 @@ cdef list _slice(Store store, bytes key, int kind, index, bint remove):
 cdef list _members_in(Store store, bytes key, ranks, int* status):
     """The members with the ranks of a `range`, all of which there are. Needs the lock."""
     cdef Members* it = NULL
-    cdef Slice name = bytes_slice(key)
     cdef Slice member
     cdef Slice place
     cdef double score = 0.0
@@ -146,7 +142,7 @@ cdef list _members_in(Store store, bytes key, ranks, int* status):
     score = first[1]
     last = float("-inf") if reverse else float("inf")
     with nogil:
-        status[0] = members_open(store.keyspace, name, score, last, reverse, &place, True, &it)
+        status[0] = members_open(store.keyspace, borrowed(key), score, last, reverse, &place, True, &it)
     try:
         while status[0] == 1 and left:
             with nogil:
@@ -162,7 +158,6 @@ cdef list _members_in(Store store, bytes key, ranks, int* status):
 
 def sorted_set_pop_at(Store store not None, bytes key not None, uint64_t rank, bint from_end=False):
     """Take out the member with this rank, counted from the end or not: (member, score), or None beyond the ends."""
-    cdef Slice name = bytes_slice(key)
     cdef Slice member
     cdef int64_t removed = 0
     cdef int status = Status.OK
@@ -173,7 +168,7 @@ def sorted_set_pop_at(Store store not None, bytes key not None, uint64_t rank, b
         if found is not None:
             member = bytes_slice(found[0])
             with nogil:
-                status = op_remove_elements(store.keyspace, name, KIND_SORTED_SET, &member, 1, &removed)
+                status = op_remove_elements(store.keyspace, borrowed(key), KIND_SORTED_SET, &member, 1, &removed)
     finally:
         store.unlock()
     store.committer.checked_commit(status)
@@ -208,14 +203,13 @@ cdef int _items_along(
 ) except -1:
     """Each `apart`-th item from the one with the index on, up to `count` of them, to `found`."""
     cdef Items* it = NULL
-    cdef Slice name = bytes_slice(key)
     cdef Slice item
     cdef Slice value
     cdef size_t _i
     if status[0] < 0:
         return 0
     with nogil:
-        status[0] = store.sequences.items_open_at(name, index, False, &it, &item, &value)
+        status[0] = store.sequences.items_open_at(borrowed(key), index, False, &it, &item, &value)
     try:
         while status[0] == 1:
             found.append((item.data[: item.size], value.data[: value.size]))

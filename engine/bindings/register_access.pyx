@@ -7,8 +7,7 @@ status into an exception.
 from libc.stdint cimport int64_t
 from libc.stdlib cimport free
 
-import operator
-
+from everwrite.bindings.access cimport borrowed
 from everwrite.crdt.state cimport KIND_FLAG, KIND_MAX, KIND_MIN, KIND_MULTI
 from everwrite.types.hyperloglog.hyperloglog cimport RedisSketches
 from everwrite.types.registers.registers cimport (
@@ -19,7 +18,7 @@ from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice
 
 from everwrite.bindings.postponed_writes import repeats_postponed
-from everwrite.errors import OverflowError
+from everwrite.util.integers import int64
 
 
 @repeats_postponed
@@ -30,11 +29,9 @@ def multi_set(Store store not None, bytes key not None, bytes value not None):
 
 cdef int _write(Store store, bytes key, int kind, bytes value) except -1:
     cdef int status
-    cdef Slice name = bytes_slice(key)
-    cdef Slice text = bytes_slice(value)
     with nogil:
         store.lock()
-        status = op_register_write(store.keyspace, name, kind, text)
+        status = op_register_write(store.keyspace, borrowed(key), kind, borrowed(value))
         store.unlock()
     store.committer.checked_commit(status)
     return 0
@@ -44,11 +41,10 @@ def multi_values(Store store not None, bytes key not None):
     """The concurrent values of a multi-value register, oldest first; empty without the key."""
     cdef int status
     cdef size_t i
-    cdef Slice name = bytes_slice(key)
     found = ()
     with nogil:
         store.lock()
-        status = op_register_load(store.keyspace, name, KIND_MULTI)
+        status = op_register_load(store.keyspace, borrowed(key), KIND_MULTI)
     try:
         if status == 1:
             found = tuple([
@@ -68,10 +64,9 @@ def flag_enable(Store store not None, bytes key not None):
 def flag_disable(Store store not None, bytes key not None):
     """Disable a flag. Returns whether it was enabled."""
     cdef int status
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_flag_disable(store.keyspace, name)
+        status = op_flag_disable(store.keyspace, borrowed(key))
         store.unlock()
     return store.committer.checked_commit(status) == 1
 
@@ -79,10 +74,9 @@ def flag_disable(Store store not None, bytes key not None):
 def flag_enabled(Store store not None, bytes key not None):
     """Whether a flag is enabled."""
     cdef int status
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_register_load(store.keyspace, name, KIND_FLAG)
+        status = op_register_load(store.keyspace, borrowed(key), KIND_FLAG)
         store.unlock()
     return store._check(status) == 1
 
@@ -94,17 +88,12 @@ cdef int _extreme(str of) except -1:
 def extreme_update(Store store not None, bytes key not None, str of, value):
     """Write a max (`of` "max") or min register if `value` beats what it shows. Returns what it shows then."""
     cdef int64_t shown = 0
-    cdef int64_t wanted
+    cdef int64_t wanted = int64(value)
     cdef int kind = _extreme(of)
     cdef int status
-    cdef Slice name = bytes_slice(key)
-    value = operator.index(value)
-    if not -(1 << 63) <= value < 1 << 63:
-        raise OverflowError(f"the value is {value!r}; it must be an integer of 64 bits with sign")
-    wanted = value
     with nogil:
         store.lock()
-        status = op_extreme_update(store.keyspace, name, kind, wanted, &shown)
+        status = op_extreme_update(store.keyspace, borrowed(key), kind, wanted, &shown)
         store.unlock()
     store.committer.checked_commit(status)
     return shown
@@ -115,10 +104,9 @@ def extreme_value(Store store not None, bytes key not None, str of):
     cdef int64_t shown = 0
     cdef int kind = _extreme(of)
     cdef int status
-    cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = op_register_load(store.keyspace, name, kind)
+        status = op_register_load(store.keyspace, borrowed(key), kind)
         if status == 1:
             shown = extreme_shown(&store.keyspace.element, kind)
         store.unlock()

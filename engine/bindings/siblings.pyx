@@ -9,6 +9,7 @@ from libc.stdint cimport uint64_t
 
 from typing import NamedTuple
 
+from everwrite.bindings.access cimport borrowed
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport row_live
@@ -81,12 +82,11 @@ def set_peers(Store store not None, *, bint other_regions, unsigned int region_c
 
 def siblings(Store store not None, bytes key not None):
     """The values of a key; see `Database.siblings`."""
-    cdef Slice name = bytes_slice(key)
     cdef size_t i
     cdef int count
     with nogil:
         store.lock()
-        count = op_siblings(store.keyspace, name)
+        count = op_siblings(store.keyspace, borrowed(key))
     try:
         found = [] if count <= 0 else [
             Sibling(
@@ -116,7 +116,6 @@ def siblings(Store store not None, bytes key not None):
 @repeats_postponed
 def resolve(Store store not None, bytes key not None, bytes value not None, context):
     """Replace what a context has seen; see `Database.resolve`."""
-    cdef Slice name = bytes_slice(key)
     cdef Slice text = bytes_slice(value)
     cdef Slice old
     cdef bint found
@@ -127,7 +126,7 @@ def resolve(Store store not None, bytes key not None, bytes value not None, cont
         vector_load(&seen, context)
         with nogil:
             store.lock()
-            status = op_sibling_write(store.keyspace, name, text, SetFlag.SET_KEEPTTL, 0, &seen, &old, &found)
+            status = op_sibling_write(store.keyspace, borrowed(key), text, SetFlag.SET_KEEPTTL, 0, &seen, &old, &found)
             store.unlock()
     finally:
         vector_free(&seen)

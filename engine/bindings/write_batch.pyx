@@ -3,6 +3,7 @@
 cimport cython
 
 from collections.abc import Buffer as BytesLike
+from functools import wraps
 from numbers import Number
 
 from everwrite.bindings.access cimport to_bytes
@@ -106,59 +107,15 @@ cdef class WriteBatch:
         """Record a call that writes to the store."""
         self.record(function, arguments)
 
-    # ---- other types: one line each; their classes name what changes them in WRITES ----
 
-    def counter(self, key, /):
-        """The writing methods of `Database.counter`."""
-        return Recorder(self, self.store.counter(key))
+def recording(accessor):
+    """The method of a batch for one of `Views`: it records the `WRITES` of the view that `accessor` returns."""
 
-    def set(self, key, /):
-        """The writing methods of `Database.set`."""
-        return Recorder(self, self.store.set(key))
+    @wraps(accessor)
+    def method(WriteBatch self, *arguments, **named):
+        return Recorder(self, accessor(self.store, *arguments, **named))
 
-    def map(self, key, /):
-        """The writing methods of `Database.map`."""
-        return Recorder(self, self.store.map(key))
-
-    def multi(self, key, /):
-        """The writing methods of `Database.multi`."""
-        return Recorder(self, self.store.multi(key))
-
-    def flag(self, key, /):
-        """The writing methods of `Database.flag`."""
-        return Recorder(self, self.store.flag(key))
-
-    def max(self, key, /):
-        """The writing methods of `Database.max`."""
-        return Recorder(self, self.store.max(key))
-
-    def min(self, key, /):
-        """The writing methods of `Database.min`."""
-        return Recorder(self, self.store.min(key))
-
-    def hyperloglog(self, key, /):
-        """The writing methods of `Database.hyperloglog`."""
-        return Recorder(self, self.store.hyperloglog(key))
-
-    def bloom(self, key, /):
-        """The writing methods of `Database.bloom`."""
-        return Recorder(self, self.store.bloom(key))
-
-    def sorted_set(self, key, /):
-        """The writing methods of `Database.sorted_set`."""
-        return Recorder(self, self.store.sorted_set(key))
-
-    def bounded_counter(self, key, /, minimum=0):
-        """The writing methods of `Database.bounded_counter`."""
-        return Recorder(self, self.store.bounded_counter(key, minimum))
-
-    def sequence(self, key, /):
-        """The writing methods of `Database.sequence`."""
-        return Recorder(self, self.store.sequence(key))
-
-    def json(self, key, /):
-        """The writing methods of `Database.json`."""
-        return Recorder(self, self.store.json(key))
+    return method
 
 
 @cython.auto_pickle(True)

@@ -13,7 +13,7 @@ def int64(value: SupportsIndex, name: str = "value") -> int:
     number = operator.index(value)
     if -(1 << 63) <= number < 1 << 63:
         return number
-    raise OverflowError(f"the {name} is {value!r}; it must be a 64-bit integer with sign")
+    raise OverflowError(f"the {name} is {value!r}; it must be an integer of 64 bits with sign")
 
 
 def array_index(index: SupportsIndex) -> int:

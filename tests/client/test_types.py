@@ -154,7 +154,7 @@ def test_bad_arguments(host: Serving) -> None:
             (ValueError, "limit", lambda: board.first(-1)),
             (TypeError, "bytes", lambda: board.update({"m": 1})),
             (TypeError, "number", lambda: board.add(b"m", "1")),
-            (OverflowError, "64-bit", lambda: client.max(b"best").update(1 << 63)),
+            (OverflowError, "64 bits", lambda: client.max(b"best").update(1 << 63)),
             (ServerError, "0 or 1", lambda: client.execute("EW.SETFLAG", b"on", 2)),
             (ServerError, "no such key", lambda: client.sequence(b"none").put(0, b"v")),
             (ValueError, "other calls use", lambda: client.execute("SUBSCRIBE", "news")),
