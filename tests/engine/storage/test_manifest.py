@@ -7,12 +7,14 @@ from hypothesis import strategies as st
 from everwrite import errors
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
-from everwrite.storage.manifest import VERSION_YIELDING, Manifest, TableInfo, decode, encode
+from everwrite.storage.manifest import VERSION, VERSION_YIELDING, Manifest, TableInfo, decode, encode
 from everwrite.util.checksum import checksum
 
 numbers = st.integers(0, 2**64 - 1)
-tables = st.builds(TableInfo, numbers, numbers, numbers, numbers, st.binary(max_size=50), st.binary(max_size=50))
-manifests = st.builds(Manifest, st.lists(tables, max_size=5).map(tuple), numbers, st.binary(max_size=100))
+tables = st.tuples(*[numbers] * 4, *[st.binary(max_size=50)] * 2).map(lambda fields: TableInfo(*fields))
+manifests = st.builds(
+    Manifest, st.lists(tables, max_size=5).map(tuple), numbers, st.binary(max_size=100), st.just(VERSION)
+)
 EXAMPLE = Manifest((TableInfo(3, 1000, 20, 2, b"a", b"zz"), TableInfo(1, 500, 7, 0, b"", b"q")), 4, b"checkpoint")
 
 
