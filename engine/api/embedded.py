@@ -163,5 +163,9 @@ def open(
         if Path(store.path, "ring").exists():  # a stopped node, whose peers read its log
             store.note_log_reader()
     if policies is not None:
-        store.set_policies(policies)
+        try:
+            store.set_policies(policies)
+        except Exception:
+            store.close()  # the traceback would keep the directory locked
+            raise
     return Database(store)

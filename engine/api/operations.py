@@ -82,6 +82,8 @@ class Operations(Reads, MutableMapping[bytes, bytes]):
         when the log was cut (`log_keep_bytes`). Raises ValueError when `since` is no version vector.
         It may also be the result of `VersionVector.to_bytes`; other bytes raise ProtocolError.
         """
+        if isinstance(since, Reads) or not isinstance(since, Buffer | Mapping):
+            raise TypeError(f"since is {since!r:.80}; it must be the other store's `applied`, or {{}} for everything")
         since = VersionVector.from_bytes(since) if isinstance(since, Buffer) else merge(since)
         store = self._writer()
         store.note_log_reader()

@@ -175,6 +175,8 @@ class HyperLogLog(View):
         return register_access.sketch_count(self._store, [self.key, *(self._key_of(other) for other in others)])
 
     def _key_of(self, other: HyperLogLog) -> bytes:
+        if not isinstance(other, HyperLogLog):
+            raise TypeError(f"{other!r} is no HyperLogLog: pass db.hyperloglog(key)")
         if other._store is not self._store:
             raise ValueError(f"{other!r} is of another database; merge the databases first")
         return other.key

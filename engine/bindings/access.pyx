@@ -21,7 +21,7 @@ from everwrite.keys.scans cimport (
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.types.strings.strings cimport op_get, op_increment
-from everwrite.util.arguments cimport bytes_slice, bytes_slices, check_bytes, slice_bytes
+from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
@@ -40,9 +40,12 @@ cdef object released(Store store, int status, Slice value):
 
 
 cdef object copied_bytes(object value):
-    if not PyObject_CheckBuffer(value):
-        check_bytes(value)
-    return bytes(memoryview(value))
+    if PyObject_CheckBuffer(value):
+        return bytes(memoryview(value))
+    # `bytes(5)` is five zero bytes, so a number needs other advice.
+    hint = "encode text first, as in key.encode()" if isinstance(value, str) else 'write a number as b"%d" % number'
+    advice = f": {hint}" if isinstance(value, (str, int)) else ""
+    raise TypeError(f"keys, values and elements are bytes, not {type(value).__name__}{advice}")
 
 
 def as_bytes(value):

@@ -52,6 +52,8 @@ def sorted_set_add(Store store not None, bytes key not None, scores not None, co
     cdef int64_t added = 0
     cdef int64_t changed = 0
     cdef int status
+    if condition not in CONDITIONS:
+        raise ValueError(f"condition={condition!r}: expected 'absent', 'present', 'greater' or 'less'")
     cdef int flags = CONDITIONS[condition]
     cdef size_t count = len(scores)
     cdef size_t i

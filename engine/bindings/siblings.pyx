@@ -9,7 +9,7 @@ from libc.stdint cimport uint64_t
 
 from typing import NamedTuple
 
-from everwrite.bindings.access cimport borrowed
+from everwrite.bindings.access cimport borrowed, to_bytes
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport row_live
@@ -52,7 +52,7 @@ def set_policies(Store store not None, policies):
     numbers = {}
     for prefix, policy in policies.items():
         try:
-            numbers[prefix] = POLICIES[parse_choice(policy, POLICIES)]
+            numbers[to_bytes(prefix)] = POLICIES[parse_choice(policy, POLICIES)]
         except ValueError as error:
             raise ConfigError(f"bucket {prefix!r}: its policy {policy!r} {error}") from None
     buckets = Buckets(numbers)

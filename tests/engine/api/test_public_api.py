@@ -43,6 +43,28 @@ def test_the_manual_names_every_public_method_and_option(db):
         everwrite.Database("path")
 
 
+@pytest.mark.parametrize(
+    ("mistake", "error", "advice"),
+    [
+        (lambda db: db.put(b"k", 5), TypeError, 'b"%d" % number'),
+        (lambda db: db.sorted_set(b"k").add(b"m", 1, condition="new"), ValueError, "'absent'"),
+        (lambda db: db.hyperloglog(b"k").count(b"other"), TypeError, "db.hyperloglog"),
+        (lambda db: next(db.changes(db)), TypeError, "applied"),
+        (lambda db: next(db.changes(None)), TypeError, "applied"),
+    ],
+)
+def test_a_mistaken_argument_gets_advice(db, mistake, error, advice):
+    with pytest.raises(error, match=advice):
+        mistake(db)
+
+
+def test_invalid_policies_leave_the_store_unlocked(tmp_path):
+    with pytest.raises(TypeError, match="encode text") as caught:
+        everwrite.open(tmp_path, policies={"cart:": "siblings"})
+    everwrite.open(tmp_path).close()
+    assert caught.tb
+
+
 def test_clear_deletes_every_type(db):
     for kind, sample in SAMPLES.items():
         sample.write(db._store, kind.encode(), 1)
