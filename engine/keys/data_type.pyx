@@ -22,6 +22,8 @@ cdef class DataType(KindFormat):
     redis_name = ""     # the reply of TYPE, if it differs from that
     rule = ""           # how `why` explains its merge
     unit = "elements"   # what `why` counts
+    sketch = ""         # what people call a type that does not keep its items
+    foreign = ()        # of a sketch that Redis stores in another way: its module, and the prefix of its commands
     traits = ""         # flags of `KindTraits`, which also describes the next two
     value_bytes = -1
     packed_max = 0

@@ -28,6 +28,7 @@ from everwrite.errors import ConfigError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.read_repair import question_about
 from everwrite.types.content import NO_CONTENT, KeyContent
+from everwrite.types.table import KIND_NUMBERS, KINDS, types_with
 
 __all__ = ["Addition", "Part", "Shown", "additions", "beyond", "replay"]
 
@@ -238,16 +239,11 @@ def _joined(aside: Database, stores: Iterable[Database], key: bytes) -> Shown:
     return _shown(aside, key)
 
 
-# For display only. Any other type is shown as its elements, by name.
+# For display only. Any other type is shown as its elements by name if it has a list of them, else as `why` shows it.
 _DISPLAY: Final[dict[str, Callable[[Database, bytes], Any]]] = {
     "string": lambda store, key: store.get(key),
     "set": lambda store, key: set(store.set(key)),
     "multi": lambda store, key: tuple(dict.fromkeys(store.multi(key).values)),
-    "flag": lambda store, key: store.flag(key).enabled,
-    "max": lambda store, key: store.max(key).value,
-    "min": lambda store, key: store.min(key).value,
-    "hyperloglog": lambda store, key: store.hyperloglog(key).count(),
-    "bloom": lambda store, key: store.bloom(key).count(),
     "bounded counter": lambda store, key: Bounded(store.bounded_counter(key).value, store.bounded_counter(key).minimum),
     "sorted set": lambda store, key: dict(store.sorted_set(key).items()),
     "json": json_access.read_text,
@@ -262,7 +258,10 @@ def _shown(store: Database, key: bytes) -> Shown:
     content = contents.read_content(store, key)
     if not content.elements:
         return Shown(content.kind, None)
-    value = _DISPLAY[content.kind](store, key) if content.kind in _DISPLAY else dict(content.elements)
+    if content.kind in _DISPLAY:
+        value = _DISPLAY[content.kind](store, key)
+    else:
+        value = dict(content.elements) if content.kind in types_with("listed") else store.why(key).get("value")
     return Shown(content.kind, value, content.expiry_ms, content)
 
 
@@ -275,10 +274,8 @@ def _by_hand(now: Shown, then: Shown) -> str:
         return "it has concurrent values: write the one that is right"
     if then.kind == "stream":
         return "it is a stream, whose IDs only rise: add the missing entries with XADD"
-    if then.kind == "hyperloglog":
-        return "it is a HyperLogLog, whose items are unknown: add them again"
-    if then.kind == "bloom":
-        return "it is a Bloom filter, whose items are unknown: add them again"
+    if sketch := KINDS[KIND_NUMBERS[then.kind]].sketch:
+        return f"it is a {sketch}, whose items are unknown: add them again"
     if then.kind == "bounded counter" and now.kind == "bounded counter":
         if then.value.minimum != now.value.minimum:
             return "it was created with another minimum"

@@ -16,6 +16,7 @@ cdef class BloomType(DataType):
     """An element is a block of fingerprints, or the parameters; see filters.pxd."""
 
     name, redis_name, traits = "bloom", "MBbloom--", "joined large tallied recent"
+    sketch, foreign = "Bloom filter", ("bf", "BF.")
     rule = "Bloom filter: the union of all additions that no delete has seen; the value is their number"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:

@@ -14,6 +14,7 @@ cdef class HyperLogLogType(DataType):
     """An element is a group of 64 registers."""
 
     name, traits, name_bytes, value_bytes = "hyperloglog", "joined raw computed", 1, REGISTERS_BYTES
+    sketch = "HyperLogLog"
     rule = "HyperLogLog: estimated from the union of all additions that no delete has seen"
 
     cdef int64_t value_footprint(self, Slice value) noexcept nogil:
