@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 
 def optional[T](read: Callable[[Any], T]) -> Callable[[Any], T | None]:
+    """A reader that leaves a null reply as None."""
     return lambda reply: None if reply is None else read(reply)
 
 
