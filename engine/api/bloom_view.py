@@ -1,7 +1,5 @@
 """The handle on a Bloom filter, which `Database.bloom` returns."""
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 from everwrite.api.register_views import View

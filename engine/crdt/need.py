@@ -1,7 +1,5 @@
 """Why a store cannot apply a change yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ map: `applied` is the vector that its writer held durably. It counts only for a 
 stream of its writer*: then whatever of that writer's is still to come was written after it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

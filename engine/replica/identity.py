@@ -4,8 +4,6 @@ The file IDENTITY decides which origin a start gets. docs/internals/formats/iden
 the assumptions about disks.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import struct

@@ -1,7 +1,5 @@
 """Runs compaction steps, one at a time and within the disk budget."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

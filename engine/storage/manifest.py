@@ -4,8 +4,6 @@ One small file, replaced as a whole whenever the set of tables changes; the byte
 in docs/internals/formats/manifest.md.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import cached_property
 from typing import NamedTuple

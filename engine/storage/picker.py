@@ -3,8 +3,6 @@
 docs/internals/compaction.md describes the policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The value and TTLs of a key without their history. `bindings.contents` reads and writes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Sizes, durations and counts as people write them: `256MB`, `1GiB`, `2s`, `1h30m`, `1 key`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta
@@ -35,9 +33,10 @@ _MILLISECONDS: Final = {
 _DECIMALS: Final = 20
 _ONE: Final[int] = 10**_DECIMALS
 _NUMBER: Final = r"[0-9]{1,20}(?:_[0-9]{3}){0,6}(?:\.[0-9]{1,20})?"
-_SIZE: Final = re.compile(rf"({_NUMBER})\s*([a-z]*)")
-_TERM: Final = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
-_TERMS: Final = re.compile(rf"(?:{_TERM.pattern}){{1,6}}")
+# Compiled on first use, since most stores are opened without units.
+_SIZE: Final = rf"({_NUMBER})\s*([a-z]*)"
+_TERM: Final = rf"({_NUMBER})\s*([a-z]+)\s*"
+_TERMS: Final = rf"(?:{_TERM}){{1,6}}"
 
 
 def plural(count: int, singular: str, irregular: str | None = None) -> str:
@@ -60,7 +59,7 @@ def parse_size(text: str) -> int:
     >>> parse_size("4096"), parse_size("256MB"), parse_size("1.5 kib"), parse_size("2M")
     (4096, 268435456, 1536, 2000000)
     """
-    found = _SIZE.fullmatch(text.strip().lower())
+    found = re.fullmatch(_SIZE, text.strip().lower())
     if found is None or found[2] not in _BYTES or (_BYTES[found[2]] == 1 and _fixed(found[1]) % _ONE):
         raise ValueError("must be a number of bytes, or a size such as 256MB or 1GiB")
     return _fixed(found[1]) * _BYTES[found[2]] // _ONE
@@ -115,7 +114,7 @@ def _milliseconds(value: str | timedelta, unit: str) -> int:
     text = value.strip().lower()
     if re.fullmatch(_NUMBER, text):
         text += unit
-    terms = _TERM.findall(text) if _TERMS.fullmatch(text) else []
+    terms = re.findall(_TERM, text) if re.fullmatch(_TERMS, text) else []
     if not terms or any(name not in _MILLISECONDS for _, name in terms):
         raise ValueError(f"must be a number of {unit}, or a duration such as 500ms, 2s, 5m or 1h")
     return sum(_fixed(number) * _MILLISECONDS[name] for number, name in terms)

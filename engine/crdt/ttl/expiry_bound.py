@@ -5,8 +5,6 @@ neither extend nor update it any more. Once every member has reported both in it
 updates made in time have arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

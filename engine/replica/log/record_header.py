@@ -1,7 +1,5 @@
 """The header of a state record in the log; see state_records.pxd."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgpack

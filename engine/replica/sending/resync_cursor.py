@@ -1,7 +1,5 @@
 """The position of a resync, from which it can resume after a lost connection or a restart."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self

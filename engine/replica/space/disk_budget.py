@@ -10,8 +10,6 @@ Thread safety: any thread may call any method. Writers call `has_room` with the 
 holds its own lock while it cuts the log.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

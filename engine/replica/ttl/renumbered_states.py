@@ -4,8 +4,6 @@ A state has no history, so the renumbering is inferred: it is the update that wr
 this store has elsewhere. Where that is uncertain, the plan keeps the item.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

@@ -33,12 +33,10 @@ from everwrite.types.json.json_view cimport (
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, slice_of, store_varint
 
-from fractions import Fraction
-
 from everwrite import errors
 from everwrite.crdt.positions import renumbering
 from everwrite.errors import JsonError, TooLargeError
-from everwrite.types.json.json_text import dump_json, parse_json
+from everwrite.types.json.json_text import dump_json, fraction_type, parse_json
 from everwrite.types.json.json_view import JSON_UNIT
 
 __all__ = ["JsonDocument", "checked_number"]
@@ -324,7 +322,7 @@ cdef class JsonDocument(JsonView):
         if row != NULL and not anew:
             own, masks = row[0], False      # this origin's first increment has marked the item
         # As for INCRBYFLOAT, the change records the decimal difference, so one region gets the results of doubles.
-        difference = (Fraction(repr(result)) - exact) * JSON_UNIT if decimal else amount * JSON_UNIT
+        difference = (fraction_type()(repr(result)) - exact) * JSON_UNIT if decimal else amount * JSON_UNIT
         units = round(difference)
         live = <int64_t>(<uint64_t>own.total - <uint64_t>own.floor_total)
         whole, fraction = divmod(live * JSON_UNIT + (own.fraction & ~DECIMAL_ROW) + units, JSON_UNIT)
@@ -340,7 +338,7 @@ cdef class JsonDocument(JsonView):
         if masks:
             _mask_item(self, node, True)
         self.end_edit()
-        return float(exact + Fraction(units, JSON_UNIT)) if decimal and units != difference else result
+        return float(exact + fraction_type()(units, JSON_UNIT)) if decimal and units != difference else result
 
 
 def checked_number(result):

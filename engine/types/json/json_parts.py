@@ -1,7 +1,5 @@
 """Divides a large JSON document into writes of bounded size (docs/internals/formats/json.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 

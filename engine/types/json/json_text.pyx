@@ -4,6 +4,8 @@ from libc.stdint cimport uint8_t
 
 from everwrite.types.json.json_format cimport JSON_DEPTH_MAX, JSON_TEXT_MAX, JSON_VALUES_MAX
 
+from functools import cache
+
 from everwrite.errors import JsonError, TooLargeError
 
 __all__ = ["DEPTH_MAX", "TEXT_BYTES_MAX", "VALUES_MAX", "decode_json", "dump_json", "parse_json", "parse_json_items"]
@@ -22,6 +24,13 @@ cdef object _codec():
         import msgspec.json
         _json_codec = msgspec.json
     return _json_codec
+
+
+@cache
+def fraction_type():
+    """`Fraction`, which is also imported late."""
+    from fractions import Fraction
+    return Fraction
 
 
 cdef Py_ssize_t _count_values(const uint8_t* text, size_t size, size_t values, bint any_size=False) except -1:

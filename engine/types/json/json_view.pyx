@@ -28,10 +28,9 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status
 
 from bisect import bisect_left
-from fractions import Fraction
 
 from everwrite.errors import ClosedError, JsonError, TooLargeError
-from everwrite.types.json.json_text import decode_json, dump_json
+from everwrite.types.json.json_text import decode_json, dump_json, fraction_type
 
 __all__ = ["ROOT_LOCATION", "JsonNode", "JsonView", "location_of"]
 
@@ -137,13 +136,13 @@ cdef tuple json_counted(const Element* element, bytes text):
     cdef size_t i
     exact = 0 if text is None else decode_json(text)
     if type(exact) is float:
-        exact = Fraction(repr(exact))
+        exact = fraction_type()(repr(exact))
     for i in range(element.row_count):
         row = &element.rows[i]
         if row_live(row):
             exact += <int64_t>(<uint64_t>row.total - <uint64_t>row.floor_total)
             if row.fraction or row.floor_fraction:
-                exact += Fraction(row_fraction(row), JSON_UNIT)
+                exact += fraction_type()(row_fraction(row), JSON_UNIT)
     return exact, exact if type(exact) is int and -0x8000000000000000 <= exact <= 0xFFFFFFFFFFFFFFFF else float(exact)
 
 
