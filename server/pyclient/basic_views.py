@@ -250,7 +250,7 @@ class _Extreme(View[Mode]):
 
     @key_operation
     def update(self, value: int, /, **options: Unpack[Options]) -> Command[int]:
-        """Write `value` if it beats the current one. Returns the resulting value. Raises OverflowError beyond 64 bits."""
+        """Write `value` if it beats the current one, and return the result. Raises OverflowError beyond 64 bits."""
         return self._on(f"EW.SET{self._of}", [int64(value)], int, options)
 
     @key_operation

@@ -126,8 +126,8 @@ class SortedSet(View[Mode]):
     ) -> Command[bool]:
         """Set a member's score. Returns whether the member is new or its score changed.
 
-        `condition`: only if the member is "absent" or "present", or if the score of an existing member becomes "greater"
-        or "less". Raises ValueError for NaN.
+        `condition`: only if the member is "absent" or "present", or if the score of an existing member becomes
+        "greater" or "less". Raises ValueError for NaN.
         """
         if condition not in _ADD_OPTIONS:
             raise ValueError(f"condition={condition!r}: expected 'absent', 'present', 'greater' or 'less'")
