@@ -92,7 +92,7 @@ def key_operation[**P, T](build: Callable[Concatenate[Any, P], Command[T]]) -> M
     return _sending(build, lambda self, /, *args, **options: self._client._call(build(self, *args, **options)))
 
 
-def _sending(build: Callable[..., object], plain: Callable[..., Any]) -> Method[..., Any]:
+def _sending[**P, T](build: Callable[..., Command[T]], plain: Callable[..., Any]) -> Method[P, T]:
     async def awaited(self: Any, /, *args: Any, **options: Any) -> Any:
         return await plain(self, *args, **options)
 
