@@ -14,8 +14,9 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport UNFILTERED, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next, walk_prepare, walk_use_map
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_slice, load_u64, put_bytes, put_u8, slice_compare, slice_of, store_u64,
+    Buffer, Slice, buffer_slice, load_u64, put_bytes, put_u8, slice_compare, slice_equal, slice_of, store_u64,
 )
+from everwrite.util.key_order cimport common_prefix, key_head
 from everwrite.util.status cimport Status, fault_corrupt
 
 
@@ -46,10 +47,9 @@ cdef int _span_key(Buffer* into, Slice key, int kind, int level, Slice place) no
 # ---- walking along a level ----
 
 
-cdef int _level_open(Keyspace keys, Level* at) noexcept nogil:
+cdef void _level_open(Level* at) noexcept nogil:
     walk_prepare(&at.walk)
     element_init(&at.element)
-    return Status.OK
 
 
 cdef void _level_close(Keyspace keys, Level* at) noexcept nogil:
@@ -109,11 +109,17 @@ cdef int _level_back_from(Keyspace keys, Level* at, int kind, int level, Slice p
     return status if status < 0 else _level_move(keys, at, True)
 
 
-cdef int _level_next(Keyspace keys, Level* at) noexcept nogil:
+# last one < place
+cdef int _level_before(Keyspace keys, Level* at, int kind, int level, Slice place) noexcept nogil:
+    cdef int status = _level_back_from(keys, at, kind, level, place)
+    return _level_previous(keys, at) if status == 1 and slice_compare(at.place, place) == 0 else status
+
+
+cdef inline int _level_next(Keyspace keys, Level* at) noexcept nogil:
     return _level_move(keys, at, False)
 
 
-cdef int _level_previous(Keyspace keys, Level* at) noexcept nogil:
+cdef inline int _level_previous(Keyspace keys, Level* at) noexcept nogil:
     return _level_move(keys, at, True)
 
 
@@ -122,41 +128,62 @@ cdef int _level_previous(Keyspace keys, Level* at) noexcept nogil:
 
 cdef int rank_of(Keyspace keys, int kind, Slice place, uint64_t* rank) noexcept nogil:
     cdef Level at
-    cdef int status
+    cdef Buffer* start = &keys.order.span_start
+    cdef Buffer* end = &keys.order.span_end
+    cdef uint64_t count = 0
     cdef int level = _rank_ready(keys, kind)
+    cdef int status = min(level, 0) or _keep(start, _start()) or _keep(end, _past_all())
     rank[0] = 0
-    if level < 0:
-        return level
-    status = _level_open(keys, &at)
-    keys.order.span_start.size = 0
-    while level and status >= 0:
-        status = _pass_spans(keys, &at, kind, level, place, rank)
+    _level_open(&at)
+    while level >= 0 and status >= 0:
+        if _is_near_end(buffer_slice(start), place, buffer_slice(end)):
+            status = _pass_from_end(keys, &at, kind, level, place, rank, &count)
+        else:
+            status = _pass_from_start(keys, &at, kind, level, place, rank, &count)
         level -= 1
-    if status >= 0:
-        status = _level_from(keys, &at, kind, 0, buffer_slice(&keys.order.span_start))
-    while status == 1 and slice_compare(at.place, place) < 0:
-        rank[0] += 1
-        status = _level_next(keys, &at)
     _level_close(keys, &at)
-    return status if status < 0 else Status.OK
+    rank[0] += count
+    return min(status, 0)
 
 
-cdef int _pass_spans(Keyspace keys, Level* at, int kind, int level, Slice place, uint64_t* rank) noexcept nogil:
-    """From the span at span_start to the last of its level that doesn't begin behind `place`."""
-    cdef uint64_t count
+cdef bint _is_near_end(Slice start, Slice place, Slice end) noexcept nogil:
+    """Whether a place is probably in the second half of a span: by interpolation, unless one side is open."""
+    if start.size == 0 or slice_equal(end, _past_all()):
+        return start.size != 0
+    cdef size_t shared = common_prefix(start, end, start.size)
+    return key_head(place, shared) - key_head(start, shared) > key_head(end, shared) - key_head(place, shared)
+
+
+# Both narrow the span from span_start to span_end, which has *count elements, to its last step that begins before
+# `place`, and add the elements before that step to *rank. Without such a step, *count becomes 0.
+cdef int _pass_from_start(
+    Keyspace keys, Level* at, int kind, int level, Slice place, uint64_t* rank, uint64_t* count
+) noexcept nogil:
     cdef int status = _level_from(keys, at, kind, level, buffer_slice(&keys.order.span_start))
-    if status == 0:
+    if status == 0 and level:
         return _broken()
-    while status == 1:
-        count = at.count
-        if _keep(&keys.order.span_start, at.place) < 0:
-            return Status.ERR_MEMORY
-        status = _level_next(keys, at)
-        if status == 1:
-            if slice_compare(at.place, place) > 0:
-                break
-            rank[0] += count
-    return status if status < 0 else Status.OK
+    count[0] = 0
+    while status == 1 and slice_compare(at.place, place) < 0:
+        rank[0] += count[0]
+        count[0] = at.count
+        status = (level and _keep(&keys.order.span_start, at.place)) or _level_next(keys, at)
+    return _keep(&keys.order.span_end, at.place) if status == 1 else status
+
+
+cdef int _pass_from_end(
+    Keyspace keys, Level* at, int kind, int level, Slice place, uint64_t* rank, uint64_t* count
+) noexcept nogil:
+    cdef int status = _level_before(keys, at, kind, level, buffer_slice(&keys.order.span_end))
+    while status == 1 and at.count <= count[0] and slice_compare(at.place, place) >= 0:
+        count[0] -= at.count
+        status = (level and _keep(&keys.order.span_end, at.place)) or _level_previous(keys, at)
+    if status < 0 or count[0] == 0:
+        return status
+    if status == 0 or at.count > count[0]:
+        return _broken()
+    rank[0] += count[0] - at.count
+    count[0] = at.count
+    return _keep(&keys.order.span_start, at.place)
 
 
 cdef int rank_find(Keyspace keys, int kind, uint64_t rank) noexcept nogil:
@@ -170,8 +197,8 @@ cdef int rank_find(Keyspace keys, int kind, uint64_t rank) noexcept nogil:
         level = _rank_ready(keys, kind)
         if level < 0:
             return level
-    status = _level_open(keys, &at)
-    status = status or _find_below(keys, &at, kind, level, rank, count)
+    _level_open(&at)
+    status = _find_below(keys, &at, kind, level, rank, count)
     if status == 1:
         status = 1 if _keep(&keys.order.place_found, at.place) == Status.OK else Status.ERR_MEMORY
     _level_close(keys, &at)
@@ -212,10 +239,7 @@ cdef int _find_from_start(Keyspace keys, Level* at, int kind, int level, uint64_
 
 cdef int _find_from_end(Keyspace keys, Level* at, int kind, int level, uint64_t* rank, uint64_t count) noexcept nogil:
     """The same backwards from span_end, before which the span has `count` elements."""
-    cdef Slice end = buffer_slice(&keys.order.span_end)
-    cdef int status = _level_back_from(keys, at, kind, level, end)
-    if status == 1 and slice_compare(at.place, end) == 0:
-        status = _level_previous(keys, at)
+    cdef int status = _level_before(keys, at, kind, level, buffer_slice(&keys.order.span_end))
     while status == 1 and count - rank[0] > at.count:
         count -= at.count
         status = _level_previous(keys, at)
@@ -248,7 +272,8 @@ cdef int _rank_make(Keyspace keys, int kind) noexcept nogil:
     cdef Collection* held
     cdef uint64_t spans = 0
     cdef int level = 0
-    cdef int status = _level_open(keys, &at)
+    cdef int status = Status.OK
+    _level_open(&at)
     while status == Status.OK:
         level += 1
         status = _rank_make_level(keys, &at, kind, level, &spans)
@@ -349,8 +374,8 @@ cdef int rank_note(Keyspace keys, int kind, Slice place, int difference) noexcep
         return Status.OK
     if held.count < RANKED_UNTIL:
         return rank_drop(keys, kind)
-    status = _level_open(keys, &at)
-    status = status or _note_spans(keys, &at, kind, held.levels, place, difference, &lowest)
+    _level_open(&at)
+    status = _note_spans(keys, &at, kind, held.levels, place, difference, &lowest)
     if status == Status.OK:
         if difference > 0 and lowest > SPAN_MAX:
             status = _split(keys, &at, kind, place)
@@ -517,9 +542,7 @@ cdef int _join_level(Keyspace keys, Level* at, int kind, int level, int levels, 
         return 0
     status = _under_one(keys, at, kind, level, levels, span.first)
     if status == 1:
-        status = _level_from(keys, at, kind, level, span.first)
-        if status == 1:
-            status = _level_previous(keys, at)
+        status = _level_before(keys, at, kind, level, span.first)
         if status == 1:
             status = _extent(keys, at, &keys.order.span_middle, &keys.order.span_end, &other)
             status = status or _join_two(keys, at, kind, level, &other, &span, steps, &other)

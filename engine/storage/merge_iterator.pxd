@@ -72,8 +72,8 @@ cdef inline bint merge_removed(const Merge* m) noexcept nogil:
     return entry_removed(m.order[0].memory.entry)
 
 
-# As `merge_seek`, or `merge_seek_back` if `backwards`, but without the runs that have no key with `prefix`. Until the
-# next seek, the entries without that prefix may therefore be outdated.
+# As `merge_seek`, or `merge_seek_back` if `backwards`, but without the sources that have no key with `prefix` ahead.
+# Until the next seek, the entries without that prefix may therefore be outdated.
 cdef int merge_seek_within(
     Merge* m, BlockCache cache, Slice prefix, Slice key, bint backwards, bint or_equal
 ) noexcept nogil

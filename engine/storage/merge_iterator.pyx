@@ -1,7 +1,7 @@
 """The merge of ordered sources."""
 
 from libc.stdlib cimport free
-from libc.string cimport memmove
+from libc.string cimport memcmp, memmove
 
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.memtable cimport Memtable, MemtableCursor, entry_key
@@ -37,11 +37,10 @@ cdef int merge_init(Merge* m, size_t capacity) noexcept nogil:
     m.live = 0
     m.backwards = False
     buffer_init(&m.turn)
-    m.sources = <Source*>malloc_zeroed((capacity + 1) * sizeof(Source))
-    m.order = <Source**>malloc_zeroed((capacity + 1) * sizeof(void*))
-    if m.sources == NULL or m.order == NULL:
-        merge_free(m)
+    m.sources = <Source*>malloc_zeroed((capacity + 1) * (sizeof(Source) + sizeof(void*)))
+    if m.sources == NULL:
         return Status.ERR_MEMORY
+    m.order = <Source**>(m.sources + capacity + 1)
     return Status.OK
 
 
@@ -51,7 +50,6 @@ cdef void merge_free(Merge* m) noexcept nogil:
         if m.sources[i].file.table != NULL:
             table_cursor_free(&m.sources[i].file)
     free(m.sources)
-    free(m.order)
     buffer_free(&m.turn)
     m.sources = NULL
     m.order = NULL
@@ -247,6 +245,11 @@ cdef int merge_seek_back(Merge* m, BlockCache cache, Slice key, bint or_equal) n
     return result
 
 
+cdef inline bint _is_past(Slice key, Slice prefix, bint backwards) noexcept nogil:
+    cdef int order = memcmp(key.data, prefix.data, min(key.size, prefix.size))
+    return order < 0 if backwards else order > 0
+
+
 cdef int merge_seek_within(
     Merge* m, BlockCache cache, Slice prefix, Slice key, bint backwards, bint or_equal
 ) noexcept nogil:
@@ -260,14 +263,20 @@ cdef int merge_seek_within(
         status = 1 if source.file.table == NULL else run_may_have_prefix(&source.run, cache, prefix)
         if status == 1:
             status = _source_seek_back(source, cache, key, or_equal) if backwards else _source_seek(source, cache, key)
+        if status == 1 and _is_past(source.key, prefix, backwards):
+            continue    # it would cost each step a comparison
         if not _gather(m, source, status, &result):
             break
     return result
 
 
-cdef int _step_merge(Merge* m, BlockCache cache) noexcept nogil:
+cdef inline int _step_merge(Merge* m, BlockCache cache) noexcept nogil:
     cdef size_t same = 1
     cdef int status
+    if m.live == 1:
+        status = _source_step(m.order[0], cache, m.backwards)
+        m.live = status == 1
+        return status
     while same < m.live and _same_key(m.order[same], m.order[0]):
         same += 1
     # The first one goes last: the others are compared with the key that lies in its memory.

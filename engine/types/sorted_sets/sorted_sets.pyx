@@ -22,7 +22,9 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key, order_place
 from everwrite.keys.ranks cimport NEAR, rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_next, walk_prepare
-from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, malloc_zeroed, put_bytes, slice_compare, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_reserve, buffer_slice, malloc_zeroed, put_bytes, slice_compare, slice_of,
+)
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 
@@ -32,8 +34,8 @@ cdef enum:
 
 
 cdef struct Position:
-    # An open walk and the member that it stands on.
-    Members* it
+    # A walk in the loaded key, and the member that it stands on.
+    Members it
     Slice member
     double score
 
@@ -197,54 +199,67 @@ cdef int op_sorted_set_score(Keyspace keys, Slice key, Slice member, double* sco
 # ---- ranks ----
 
 
+cdef int _rank_of_member(Keyspace keys, double score, Slice member, uint64_t* rank) noexcept nogil:
+    """In the loaded key. 1, or an error."""
+    if make_order_key(keys, score, member) != 0:
+        return Status.ERR_MEMORY
+    return rank_of(keys, KIND_SORTED_SET, order_place(keys), rank) or 1
+
+
 cdef int op_sorted_set_rank(Keyspace keys, Slice key, Slice member, uint64_t* rank) noexcept nogil:
     cdef double score = 0.0
     cdef int status = op_sorted_set_score(keys, key, member, &score)
     rank[0] = 0
-    if status <= 0:
-        return status
-    if make_order_key(keys, score, member) != 0:
-        return Status.ERR_MEMORY
-    status = rank_of(keys, KIND_SORTED_SET, order_place(keys), rank)
-    return status if status < 0 else 1
+    return status if status <= 0 else _rank_of_member(keys, score, member, rank)
 
 
-cdef int op_sorted_set_count(Keyspace keys, Slice key, double first, double last, uint64_t* count) noexcept nogil:
+cdef int _count_scores(Keyspace keys, double first, double last, uint64_t* count) noexcept nogil:
+    """As `op_sorted_set_count`, of the loaded key."""
     cdef uint8_t score[8]
     cdef uint64_t below = 0
-    cdef int status = keys.begin_as(key, KIND_SORTED_SET)
+    cdef int status = Status.OK
     count[0] = 0
-    if status <= 0:
-        return status
     if sortable(first) > sortable(last):
         return Status.OK
-    store_sortable(score, sortable(first))
-    status = rank_of(keys, KIND_SORTED_SET, slice_of(score, 8), &below)
-    if status == Status.OK:
-        # Nothing sorts above the greatest number, so there is a next place.
+    if first != -INFINITY:
+        store_sortable(score, sortable(first))
+        status = rank_of(keys, KIND_SORTED_SET, slice_of(score, 8), &below)
+    count[0] = head_count(&keys.head, KIND_SORTED_SET)
+    if status == Status.OK and last != INFINITY:
         store_sortable(score, sortable(last) + 1)
         status = rank_of(keys, KIND_SORTED_SET, slice_of(score, 8), count)
     count[0] -= below
     return status
 
 
+cdef int op_sorted_set_count(Keyspace keys, Slice key, double first, double last, uint64_t* count) noexcept nogil:
+    cdef int status = keys.begin_as(key, KIND_SORTED_SET)
+    count[0] = 0
+    return status if status <= 0 else _count_scores(keys, first, last, count)
+
+
+cdef int _member_at(Keyspace keys, uint64_t rank, bint from_end, Slice* member, double* score) noexcept nogil:
+    """As `op_sorted_set_at`, of the loaded key."""
+    cdef uint64_t count = head_count(&keys.head, KIND_SORTED_SET)
+    if rank >= count:
+        return 0
+    cdef int status = rank_find(keys, KIND_SORTED_SET, count - 1 - rank if from_end else rank)
+    return status if status != 1 else _split_place(buffer_slice(&keys.order.place_found), member, score)
+
+
+cdef inline int _split_place(Slice place, Slice* member, double* score) noexcept nogil:
+    if place.size < 8:
+        return fault_corrupt(b"key state", 0, b"an entry of a sorted set's order is too short")
+    score[0] = of_sortable(load_sortable(place.data))
+    member[0] = slice_of(place.data + 8, place.size - 8)
+    return 1
+
+
 cdef int op_sorted_set_at(
     Keyspace keys, Slice key, uint64_t rank, bint from_end, Slice* member, double* score
 ) noexcept nogil:
-    cdef uint64_t count
     cdef int status = keys.begin_as(key, KIND_SORTED_SET)
-    if status <= 0:
-        return status
-    count = head_count(&keys.head, KIND_SORTED_SET)
-    if rank >= count:
-        return 0
-    status = rank_find(keys, KIND_SORTED_SET, count - 1 - rank if from_end else rank)
-    if status == 1:
-        if keys.order.place_found.size < 8:
-            return fault_corrupt(b"key state", 0, b"an entry of a sorted set's order is too short")
-        score[0] = of_sortable(load_sortable(keys.order.place_found.data))
-        member[0] = slice_of(keys.order.place_found.data + 8, keys.order.place_found.size - 8)
-    return status
+    return status if status <= 0 else _member_at(keys, rank, from_end, member, score)
 
 
 # ---- walking along the order ----
@@ -253,8 +268,6 @@ cdef int op_sorted_set_at(
 cdef int members_open(
     Keyspace keys, Slice key, double first, double last, bint reverse, const Slice* after, bint included, Members** it
 ) noexcept nogil:
-    cdef uint64_t order = sortable(first)
-    cdef uint8_t score[SCORE_SIZE]
     cdef int status = keys.begin_as(key, KIND_SORTED_SET)
     it[0] = NULL
     if status <= 0:
@@ -263,36 +276,35 @@ cdef int members_open(
     if it[0] == NULL:
         return Status.ERR_MEMORY
     walk_prepare(&it[0].walk)
-    it[0].walk.reverse = reverse
-    it[0].walk.beyond_edge = not included and (reverse or after != NULL)
-    it[0].last = sortable(last)
-    if reverse and after == NULL:
-        # Nothing sorts above the greatest number, so there is a next place in the order of bytes.
-        order += 1
-    store_sortable(score, order)
-    status = aim_at_order(&it[0].walk, keys.lsm, key, &keys.head) or put_bytes(&it[0].walk.edge, score, SCORE_SIZE)
-    if after != NULL:
-        status = status or put_bytes(&it[0].walk.edge, after.data, after.size)
+    status = _aim_members(keys, it[0], first, last, reverse, after, included)
     if status < 0:
         members_close(keys, it[0])
         it[0] = NULL
     return status or 1
 
 
+cdef int _aim_members(
+    Keyspace keys, Members* it, double first, double last, bint reverse, const Slice* after, bint included
+) noexcept nogil:
+    """Start a prepared walk again, in the loaded key; see `members_open`. A Status."""
+    cdef uint8_t score[SCORE_SIZE]
+    it.walk.reverse = reverse
+    it.walk.beyond_edge = not included and (reverse or after != NULL)
+    it.last = sortable(last)
+    # Nothing sorts above the greatest number, so there is a next place in the order of bytes.
+    store_sortable(score, sortable(first) + (reverse and after == NULL))
+    cdef int status = aim_at_order(&it.walk, keys.lsm, keys.loaded_key(), &keys.head)
+    status = status or put_bytes(&it.walk.edge, score, SCORE_SIZE)
+    return status if after == NULL else status or put_bytes(&it.walk.edge, after.data, after.size)
+
+
 cdef int members_next(Keyspace keys, Members* it, Slice* member, double* score) noexcept nogil:
-    cdef Slice rest
-    cdef uint64_t order
-    cdef int status = walk_next(&it.walk, keys.lsm, &rest)
-    if status <= 0:
+    cdef Slice place
+    cdef int status = walk_next(&it.walk, keys.lsm, &place)
+    if status <= 0 or (status := _split_place(place, member, score)) < 0:
         return status
-    if rest.size < 8:
-        return fault_corrupt(b"key state", 0, b"an entry of a sorted set's order is too short")
-    order = load_sortable(rest.data)
-    if order < it.last if it.walk.reverse else order > it.last:
-        return 0
-    score[0] = of_sortable(order)
-    member[0] = slice_of(rest.data + 8, rest.size - 8)
-    return 1
+    cdef uint64_t order = load_sortable(place.data)
+    return order >= it.last if it.walk.reverse else order <= it.last
 
 
 cdef void members_close(Keyspace keys, Members* it) noexcept nogil:
@@ -335,7 +347,7 @@ cdef inline bint _is_unbounded(const MemberRange* wanted, bint upper) noexcept n
 
 # The next four return 1 when `at` stands on a member of the range, 0 when there is none, or an error.
 cdef inline int _advance(Keyspace keys, const MemberRange* wanted, Position* at) noexcept nogil:
-    cdef int status = members_next(keys, at.it, &at.member, &at.score)
+    cdef int status = members_next(keys, &at.it, &at.member, &at.score)
     if status == 1 and _is_outside(
         &wanted.name_min if wanted.reverse else &wanted.name_max, at.member, not wanted.reverse
     ):
@@ -343,49 +355,44 @@ cdef inline int _advance(Keyspace keys, const MemberRange* wanted, Position* at)
     return status
 
 
-cdef int _seek(
-    Keyspace keys, Slice key, const MemberRange* wanted, double score, const Slice* member, Position* at
-) noexcept nogil:
+cdef int _seek(Keyspace keys, const MemberRange* wanted, double score, const Slice* name, Position* at) noexcept nogil:
     cdef double last = wanted.score_min if wanted.reverse else wanted.score_max
-    cdef int status
-    members_close(keys, at.it)
-    status = members_open(keys, key, score, last, wanted.reverse, member, member != NULL, &at.it)
-    return status if status <= 0 else _advance(keys, wanted, at)
+    return _aim_members(keys, &at.it, score, last, wanted.reverse, name, name != NULL) or _advance(keys, wanted, at)
 
 
-cdef int _seek_start(Keyspace keys, Slice key, const MemberRange* wanted, Position* at) noexcept nogil:
+cdef int _seek_start(Keyspace keys, const MemberRange* wanted, Position* at) noexcept nogil:
     cdef const NameBound* start = &wanted.name_max if wanted.reverse else &wanted.name_min
     cdef Slice name = slice_of(start.name.data, min(start.name.size, <size_t>MAX_KEY))
-    cdef int status = _seek(keys, key, wanted, wanted.score_max if wanted.reverse else wanted.score_min, NULL, at)
+    cdef int status = _seek(keys, wanted, wanted.score_max if wanted.reverse else wanted.score_min, NULL, at)
     if status == 1 and _is_outside(start, at.member, wanted.reverse):
-        status = _seek(keys, key, wanted, at.score, &name, at)
+        status = _seek(keys, wanted, at.score, &name, at)
         while status == 1 and _is_outside(start, at.member, wanted.reverse):
             status = _advance(keys, wanted, at)
     return status
 
 
-cdef int _seek_offset(Keyspace keys, Slice key, const MemberRange* wanted, Position* at) noexcept nogil:
+cdef int _seek_offset(Keyspace keys, const MemberRange* wanted, Position* at) noexcept nogil:
     cdef uint64_t skip = wanted.offset
     cdef uint64_t rank = 0
     cdef Slice member
     cdef double score = 0.0
     cdef int status = 1
     if skip <= NEAR or not _is_unbounded(wanted, wanted.reverse):
-        status = _seek_start(keys, key, wanted, at)
+        status = _seek_start(keys, wanted, at)
         # Small offsets are walked: an index of ranks would slow down every later write of the key.
         while status == 1 and 0 < skip <= NEAR:
             skip -= 1
             status = _advance(keys, wanted, at)
         if status != 1 or skip == 0:
             return status
-        status = op_sorted_set_rank(keys, key, at.member, &rank)
+        status = _rank_of_member(keys, at.score, at.member, &rank)
         if wanted.reverse:
             rank = head_count(&keys.head, KIND_SORTED_SET) - 1 - rank
     if status == 1 and skip > UINT64_MAX - rank:
         return 0
     if status == 1:
-        status = op_sorted_set_at(keys, key, rank + skip, wanted.reverse, &member, &score)
-    return status if status != 1 else _seek(keys, key, wanted, score, &member, at)
+        status = _member_at(keys, rank + skip, wanted.reverse, &member, &score)
+    return status if status != 1 else _seek(keys, wanted, score, &member, at)
 
 
 cdef int _index_records(Buffer* memory, Selection* found) noexcept nogil:
@@ -412,13 +419,13 @@ cdef int _measure_selection(Keyspace keys, Slice key, const MemberRange* wanted)
     cdef Position at
     cdef uint64_t left = wanted.limit
     cdef size_t total = 0
-    at.it = NULL
-    cdef int status = _seek_offset(keys, key, wanted, &at)
+    walk_prepare(&at.it.walk)
+    cdef int status = _seek_offset(keys, wanted, &at)
     while status > 0 and left:
         total += at.member.size + SELECTED_BYTES_MIN
         left -= 1
         status = _advance(keys, wanted, &at) if total <= wanted.bytes_max else fault_key(Status.ERR_TOO_LARGE, key)
-    members_close(keys, at.it)
+    walk_free(&at.it.walk, keys.lsm)
     return min(status, 0)
 
 
@@ -429,10 +436,11 @@ cdef int op_sorted_set_select(
     cdef Record record
     cdef bint measured = False
     cdef uint64_t most
-    cdef int status
-    at.it = NULL
+    cdef int status = keys.begin_as(key, KIND_SORTED_SET)
+    walk_prepare(&at.it.walk)
     found.count = memory.size = 0
-    status = _seek_offset(keys, key, wanted, &at) if wanted.limit else keys.begin_as(key, KIND_SORTED_SET)
+    if status > 0 and wanted.limit:
+        status = _seek_offset(keys, wanted, &at)
     most = min(wanted.limit, head_count(&keys.head, KIND_SORTED_SET))
     while status > 0 and found.count < wanted.limit:
         if memory.size > UNMEASURED_SELECTION_BYTES and not measured:
@@ -447,7 +455,7 @@ cdef int op_sorted_set_select(
         found.count += 1
         if found.count < wanted.limit:
             status = _advance(keys, wanted, &at)
-    members_close(keys, at.it)
+    walk_free(&at.it.walk, keys.lsm)
     if status >= 0:
         status = _index_records(memory, found)
     return status if status < 0 else not keys.absent
@@ -461,26 +469,27 @@ cdef int op_sorted_set_count_range(Keyspace keys, Slice key, const MemberRange* 
     count[0] = 0
     if status <= 0 or wanted.limit == 0:
         return min(status, 1)
-    if _is_unbounded(wanted, False) and _is_unbounded(wanted, True):
-        count[0] = head_count(&keys.head, KIND_SORTED_SET)
-        return 1
-    at.it = NULL
-    cdef uint64_t walked_max = COUNTED_BY_WALK if head_find(&keys.head, KIND_SORTED_SET).levels else <uint64_t>NEAR
-    status = _seek_start(keys, key, wanted, &at)
-    while status == 1 and count[0] < walked_max:
+    cdef bint is_indexed = head_find(&keys.head, KIND_SORTED_SET).levels != 0
+    cdef bint by_score = wanted.name_min.kind == wanted.name_max.kind == BoundKind.BOUND_NONE
+    cdef int open_ends = _is_unbounded(wanted, False) + _is_unbounded(wanted, True)
+    if by_score and open_ends + is_indexed >= 2:
+        return _count_scores(keys, wanted.score_min, wanted.score_max, count) or 1
+    walk_prepare(&at.it.walk)
+    status = _seek_start(keys, wanted, &at)
+    while status == 1 and count[0] < (COUNTED_BY_WALK if is_indexed else <uint64_t>NEAR):
         count[0] += 1
         status = _advance(keys, wanted, &at)
-    if status == 1:
-        # The rest of a long range is the difference of two ranks.
-        status = op_sorted_set_rank(keys, key, at.member, &reached)
+    # A long range is the difference of two ranks.
+    if status == 1 and by_score:
+        status = _count_scores(keys, wanted.score_min, wanted.score_max, count)
+    elif status == 1:
+        status = _rank_of_member(keys, at.score, at.member, &reached)
         backwards.reverse = True
         if _is_unbounded(wanted, True):
             last = head_count(&keys.head, KIND_SORTED_SET) - 1
-        elif status == 1:
-            status = _seek_start(keys, key, &backwards, &at)
-            if status == 1:
-                status = op_sorted_set_rank(keys, key, at.member, &last)
+        elif status == 1 and (status := _seek_start(keys, &backwards, &at)) == 1:
+            status = _rank_of_member(keys, at.score, at.member, &last)
         if status == 1 and last >= reached:
             count[0] += last - reached + 1
-    members_close(keys, at.it)
+    walk_free(&at.it.walk, keys.lsm)
     return status if status < 0 else 1

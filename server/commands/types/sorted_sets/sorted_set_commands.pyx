@@ -357,17 +357,16 @@ cdef bint _parse_name_bound(Call* call, Slice text, bint upper, MemberRange* mem
 
 cdef bint _parse_ranks(Keyspace keys, Call* call, const Slice* args, MemberRange* members) noexcept nogil:
     cdef int64_t start = 0, stop = 0, count = 0
-    cdef int status
     if not (integer_argument(call.reply, args[1], &start) and integer_argument(call.reply, args[2], &stop)):
         return False
-    status = op_cardinality(keys, args[0], KIND_SORTED_SET, &count)
+    cdef int status = op_cardinality(keys, args[0], KIND_SORTED_SET, &count) if start < 0 or stop < 0 else 0
     if status < 0:
         reply_status(call.reply, status)
         return False
     start = max(start + count, <int64_t>0) if start < 0 else start
-    stop = stop + count if stop < 0 else min(stop, count - 1)
+    stop = stop + count if stop < 0 else stop
     members.offset = start
-    members.limit = stop - start + 1 if start <= stop else 0
+    members.limit = <uint64_t>(stop - start) + 1 if start <= stop else 0
     return True
 
 
