@@ -8,6 +8,9 @@ from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, put_bytes, put_slice
 
+cdef enum:
+    KEPT_KEY_BYTES = 128    # a smaller buffer serves the next sample, too
+
 
 cdef inline void _sample(KeySamples samples, Slice key) noexcept nogil:
     cdef uint64_t slot = samples.accesses
@@ -53,6 +56,7 @@ cdef class KeySamples:
         keys, accesses = [], self.accesses
         for i in range(min(self.accesses, <uint64_t>KEY_SAMPLES_MAX)):
             keys.append(slice_bytes(buffer_slice(&self.keys[i])))
-            buffer_free(&self.keys[i])
+            if self.keys[i].capacity > KEPT_KEY_BYTES:
+                buffer_free(&self.keys[i])
         self.accesses = 0
         return accesses, keys

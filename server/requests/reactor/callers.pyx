@@ -181,18 +181,21 @@ cdef class Callers:
     cdef tuple take_note(self, Reader* reader, dict known):
         cdef uint64_t token = get_varint(reader), id
         cdef Buffer text
-        cdef Slice address
+        cdef Slice address, user
         if token:
             runs = self._runs_of(token, get_u8(reader), known)
             return runs, get_varint(reader)
         id = get_varint(reader)
         address = get_slice(reader)
-        buffer_init(&text)
-        try:
-            _put_own_caller(&text, self.connections, id, address, get_slice(reader))
-            return CallerRuns(sole_caller(slice_bytes(buffer_slice(&text)))), 0
-        finally:
-            buffer_free(&text)
+        user = get_slice(reader)
+        if id not in known:
+            buffer_init(&text)
+            try:
+                _put_own_caller(&text, self.connections, id, address, user)
+                known[id] = CallerRuns(sole_caller(slice_bytes(buffer_slice(&text)))), 0
+            finally:
+                buffer_free(&text)
+        return known[id]
 
     cdef CallerRuns _runs_of(self, uint64_t token, bint loops, dict known):
         if (runs := known.get((token, loops))) is None:
