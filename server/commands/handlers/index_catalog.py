@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -29,8 +29,22 @@ CATALOG_PREFIX: Final = b"indexes/"
 _VERSION: Final = 1
 # The msgpack of [2, [name]] begins so.
 _ALIAS: Final = b"\x92\x02\x91"
-# The second of the last count, and since then an upper bound of the indexes (False) and the aliases (True).
-_counts: Final[WeakKeyDictionary[Store, tuple[int, Counter[bool]]]] = WeakKeyDictionary()
+
+
+class _Summary(msgspec.Struct):
+    """What a catalog may have as of a `_stamp`: it may still include what was dropped."""
+
+    stamp: tuple[int, int]
+    counts: Counter[bool]  # of the indexes (False) and the aliases (True)
+    aliases: defaultdict[bytes, set[bytes]]  # their registers, by record
+
+    def add(self, register: bytes, record: bytes) -> None:
+        self.counts[is_alias := record.startswith(_ALIAS)] += 1
+        if is_alias:
+            self.aliases[record].add(register)
+
+
+_summaries: Final[WeakKeyDictionary[Store, _Summary]] = WeakKeyDictionary()
 
 
 def record_of(arguments: Sequence[bytes]) -> bytes:
@@ -101,25 +115,42 @@ def aliases_in(store: Store, number: int) -> dict[bytes, bytes]:
     return {register[len(prefix) :]: target for register, record in found if (target := alias_target(record))}
 
 
+def _stamp(store: Store) -> tuple[int, int]:
+    """It changes with the system registers, and each second, because full states are not counted exactly."""
+    figures = store.statistics()
+    return figures["local_changes"] + figures["applied_changes"] - store.user_changes, store.wall_ms() // 1000
+
+
+def _summary(store: Store) -> _Summary:
+    if (summary := _summaries.get(store)) is None or summary.stamp != _stamp(store):
+        summary = _Summary(_stamp(store), Counter(), defaultdict(set))
+        for register, record in catalog_items(store):
+            summary.add(register, record)
+        _summaries[store] = summary
+    return summary
+
+
 def aliases_of(store: Store, number: int, name: bytes) -> list[bytes]:
-    """The aliases of one index. It decodes no record."""
+    """The aliases of one index."""
     prefix, wanted = _register(number, b""), alias_record(name)
-    return [alias[len(prefix) :] for alias, record in system_items(store, prefix, with_empty=False) if record == wanted]
+    registers = sorted(each for each in _summary(store).aliases.get(wanted, ()) if each.startswith(prefix))
+    return [each[len(prefix) :] for each in registers if system_get(store, each) == wanted]
 
 
-def _count_new(store: Store, *, is_alias: bool) -> None:
+def _check_room(store: Store, *, is_alias: bool) -> None:
     """Raises `CommandError` at the limit. Aliases have a limit of their own, so that each index can have one."""
-    second, counts = _counts.get(store, (0, Counter()))
-    if second != (now := store.wall_ms() // 1000) or counts[is_alias] >= INDEXES_MAX:
-        _counts[store] = _, counts = now, Counter(record.startswith(_ALIAS) for _, record in catalog_items(store))
-    if counts[is_alias] >= INDEXES_MAX:
-        kind = "aliases" if is_alias else "indexes"
-        raise CommandError(f"ERR a cluster may have {INDEXES_MAX} {kind}: drop one first")
-    counts[is_alias] += 1
+    if _summary(store).counts[is_alias] >= INDEXES_MAX:
+        del _summaries[store]
+        if _summary(store).counts[is_alias] >= INDEXES_MAX:
+            kind = "aliases" if is_alias else "indexes"
+            raise CommandError(f"ERR a cluster may have {INDEXES_MAX} {kind}: drop one first")
 
 
 def put_index(call: StoreCall) -> object:
-    """EW.PUTINDEX database name expected record: compare and set. Replies OK, or the record that is there instead."""
+    """EW.PUTINDEX database name expected record: compare and set. Replies OK, or the record that is there instead.
+
+    Dropping an index drops its aliases.
+    """
     number, (name, expected, record) = integer(call.args[1]), call.args[2:]
     if not 0 <= number < DATABASES:
         raise CommandError("ERR DB index is out of range")
@@ -127,10 +158,16 @@ def put_index(call: StoreCall) -> object:
         return current
     if record and alias_target(record) is None:
         arguments_in(record)
-    if record and not current:
-        _count_new(call.store, is_alias=record.startswith(_ALIAS))
-    if record or current:
-        system_set(call.store, _register(number, name), record)
+    if not (record or current):
+        return OK
+    if not current:
+        _check_room(call.store, is_alias=record.startswith(_ALIAS))
+    summary = _summary(call.store)
+    for each in [name] if record or current.startswith(_ALIAS) else [*aliases_of(call.store, number, name), name]:
+        system_set(call.store, _register(number, each), record)
+    if record:
+        summary.add(_register(number, name), record)
+    summary.stamp = _stamp(call.store)[0], summary.stamp[1]
     return OK
 
 

@@ -6,6 +6,7 @@ docs/internals/formats/scripts.md has the layout. Writes belong in an atomic gro
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -46,6 +47,11 @@ class Library(msgspec.Struct, array_like=True, frozen=True):
     code: bytes
     functions: list[Function]
 
+    @property
+    def names(self) -> list[bytes]:
+        """Those of its functions, in lower case."""
+        return [each.name.lower() for each in self.functions]
+
 
 def sha_of(body: bytes) -> bytes:
     """The name of a script: its SHA-1 in lower-case hexadecimal."""
@@ -58,10 +64,19 @@ def _ways_of(sha: bytes) -> list[bytes]:
 
 
 class Catalog:
-    """The scripts and libraries of a store. An empty register stands for a removed entry."""
+    """The scripts and libraries of a store. An empty register stands for a removed entry.
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    `version()` changes whenever a library may have. By default it does so with each call.
+    """
+
+    def __init__(self, store: Store, version: Callable[[], object] = object) -> None:
+        self._store, self._version = store, version
+        self._owners: dict[bytes, set[bytes]] = {}  # by a function's name in lower case, the libraries that have it
+        self._owners_version: object = None
+
+    def invalidate(self) -> None:
+        """A library may have changed without the version."""
+        self._owners_version = None
 
     def script(self, sha: bytes) -> bytes | None:
         """The body of a script by its lower-case SHA-1, or None."""
@@ -112,9 +127,23 @@ class Catalog:
         entries = (entry for _, entry in system_items(self._store, _LIBRARY, with_empty=False))
         return {each.name: each for each in (msgspec.msgpack.decode(entry, type=Library) for entry in entries)}
 
-    def has_library(self, name: bytes) -> bool:
-        """Whether a library exists."""
-        return bool(system_get(self._store, _LIBRARY + name))
+    def library(self, name: bytes) -> Library | None:
+        """A library by its name."""
+        entry = system_get(self._store, _LIBRARY + name)
+        return msgspec.msgpack.decode(entry, type=Library) if entry else None
+
+    def owners_of(self, function: bytes) -> set[bytes]:
+        """The names of the libraries that have a function, whose name is in lower case."""
+        if self._owners_version != (version := self._version()):
+            self._owners = {}
+            for library in self.libraries().values():
+                self._add_owner(library)
+            self._owners_version = version
+        return self._owners.get(function, set())
+
+    def _add_owner(self, library: Library) -> None:
+        for function in library.names:
+            self._owners.setdefault(function, set()).add(library.name)
 
     def library_of(self, function: bytes) -> tuple[bytes, list[bytes]]:
         """The Lua source of the library that has a function, and the names that it provides; names in lower case.
@@ -122,13 +151,10 @@ class Catalog:
         If concurrent loads gave two libraries the same function, the one whose name sorts first provides it.
         Raises `CommandError` if none does.
         """
-        taken: set[bytes] = set()
-        for library in self.libraries().values():
-            names = {each.name.lower() for each in library.functions} - taken
-            if function in names:
-                return parse_library(library.code)[1], sorted(names)
-            taken |= names
-        raise CommandError("ERR Function not found")
+        if not (owners := self.owners_of(function)) or (library := self.library(min(owners))) is None:
+            raise CommandError("ERR Function not found")
+        names = [each for each in library.names if min(self._owners.get(each, owners)) == library.name]
+        return parse_library(library.code)[1], sorted(names)
 
     def changed_within(self, name: bytes, age_ms_max: int) -> bool:
         """Whether a library was stored or removed at most so long ago."""
@@ -137,10 +163,21 @@ class Catalog:
 
     def put_library(self, library: Library) -> None:
         """Add a library, or replace the one of its name."""
-        system_set(self._store, _LIBRARY + library.name, msgspec.msgpack.encode(library))
-        system_set(self._store, VERSION, b"")
+        self._replace(library.name, library)
 
     def remove_library(self, name: bytes) -> None:
         """Remove a library."""
-        system_set(self._store, _LIBRARY + name, b"")
+        self._replace(name, None)
+
+    def _replace(self, name: bytes, new: Library | None) -> None:
+        is_current, old = self._owners_version == self._version(), self.library(name)
+        self.invalidate()  # in case a write fails
+        system_set(self._store, _LIBRARY + name, msgspec.msgpack.encode(new) if new else b"")
         system_set(self._store, VERSION, b"")
+        if is_current:
+            for function in old.names if old else ():
+                if others := self._owners.pop(function, set()) - {name}:
+                    self._owners[function] = others
+            if new:
+                self._add_owner(new)
+            self._owners_version = self._version()

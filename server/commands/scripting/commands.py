@@ -15,8 +15,10 @@ from everwrite.server.commands.scripting.interpreter import interpreter_of
 from everwrite.server.commands.scripting.redis_library import FLAG_NAMES
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from everwrite.server.commands.handlers.store_calls import StoreCall
-    from everwrite.server.commands.scripting.catalog import Function
+    from everwrite.server.commands.scripting.catalog import Catalog, Function
 
 __all__ = [
     "function_delete",
@@ -93,16 +95,16 @@ def _may_repeat(call: StoreCall, name: bytes) -> bool:
     return several_primaries and interpreter_of(call).catalog.changed_within(name, REPEAT_MS)
 
 
-def _is_repeated(call: StoreCall, code: bytes, libraries: dict[bytes, Library]) -> bool:
-    """Whether `code` was just stored through another primary."""
-    name = parse_library(code)[0]
-    return name in libraries and libraries[name].code == code and _may_repeat(call, name)
+def _is_repeated(call: StoreCall, name: bytes, code: bytes) -> bool:
+    """Whether a library was just stored through another primary."""
+    present = interpreter_of(call).catalog.library(name)
+    return present is not None and present.code == code and _may_repeat(call, name)
 
 
-def _compile(call: StoreCall, code: bytes, libraries: dict[bytes, Library], *, replace: bool) -> Library:
-    """Make a library of its code. Its name must not be in `libraries`, unless it may `replace` that."""
+def _compile(call: StoreCall, code: bytes, is_taken: Callable[[bytes], object]) -> Library:
+    """Make a library of its code, unless its name `is_taken`."""
     name, source = parse_library(code)
-    if name in libraries and not replace:
+    if is_taken(name):
         raise CommandError(f"ERR Library '{shown(name)}' already exists")
     library = Library(name, code, interpreter_of(call).functions_of(source))
     if not library.functions:
@@ -110,13 +112,13 @@ def _compile(call: StoreCall, code: bytes, libraries: dict[bytes, Library], *, r
     return library
 
 
-def _check_functions(new: dict[bytes, Library], present: dict[bytes, Library]) -> None:
+def _check_functions(new: dict[bytes, Library], present: Catalog | None) -> None:
     """Refuse `new` libraries if they repeat a function, or have one of a library that they do not replace."""
-    taken = {each.name.lower() for name in present.keys() - new.keys() for each in present[name].functions}
+    taken = set[bytes]()
     for function in (each for library in new.values() for each in library.functions):
-        if function.name.lower() in taken:
+        if (name := function.name.lower()) in taken or (present and present.owners_of(name) - new.keys()):
             raise CommandError(f"ERR Function {shown(function.name)} already exists")
-        taken.add(function.name.lower())
+        taken.add(name)
 
 
 def function_load(call: StoreCall) -> object:
@@ -126,9 +128,8 @@ def function_load(call: StoreCall) -> object:
         if option.lower() != b"replace":
             raise CommandError(f"ERR Unknown option given: {shown(option)}")
     catalog = interpreter_of(call).catalog
-    present = catalog.libraries()
-    library = _compile(call, code, present, replace=bool(options) or _is_repeated(call, code, present))
-    _check_functions({library.name: library}, present)
+    library = _compile(call, code, lambda x: not options and catalog.library(x) and not _is_repeated(call, x, code))
+    _check_functions({library.name: library}, catalog)
     catalog.put_library(library)
     return library.name
 
@@ -136,7 +137,7 @@ def function_load(call: StoreCall) -> object:
 def function_delete(call: StoreCall) -> object:
     """FUNCTION DELETE library."""
     catalog = interpreter_of(call).catalog
-    if not catalog.has_library(call.args[2]) and not _may_repeat(call, call.args[2]):
+    if not catalog.library(call.args[2]) and not _may_repeat(call, call.args[2]):
         raise CommandError("ERR Library not found")
     catalog.remove_library(call.args[2])
     return OK
@@ -174,15 +175,14 @@ def function_restore(call: StoreCall) -> object:
         raise CommandError(f"ERR {error}") from None
     restored: dict[bytes, Library] = {}
     for code in codes:
-        library = _compile(call, code, restored, replace=False)
+        library = _compile(call, code, restored.get)
         restored[library.name] = library
     catalog = interpreter_of(call).catalog
-    present = catalog.libraries()
-    new = {name for name, library in restored.items() if not _is_repeated(call, library.code, present)}
-    if policy == "append" and (both := present.keys() & new):
-        raise CommandError(f"ERR Library {shown(min(both))} already exists")
-    _check_functions(restored, {} if policy == "flush" else present)
-    for name in present.keys() - restored.keys() if policy == "flush" else ():
+    for name, library in sorted(restored.items()) if policy == "append" else ():
+        if catalog.library(name) and not _is_repeated(call, name, library.code):
+            raise CommandError(f"ERR Library {shown(name)} already exists")
+    _check_functions(restored, None if policy == "flush" else catalog)
+    for name in catalog.libraries().keys() - restored.keys() if policy == "flush" else ():
         catalog.remove_library(name)
     for library in restored.values():
         catalog.put_library(library)

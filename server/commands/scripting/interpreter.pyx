@@ -33,6 +33,7 @@ from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buff
 from everwrite.util.decimals cimport parse_integer
 
 import logging
+from functools import partial
 
 from everwrite.errors import EverwriteError, ReadOnlyError
 from everwrite.server.commands.resp.arguments import CommandError
@@ -299,6 +300,24 @@ cdef bint _serve_clients(void* interpreter) noexcept nogil:
     )
 
 
+cdef uint64_t _stored_version(Store store) noexcept nogil:
+    cdef uint64_t version = 0
+    cdef Row row
+    if store.keyspace.load(SPACE_SYSTEM, VERSION) == 1:
+        # The context, unlike the value, also changes with a concurrent write that loses.
+        for row in store.keyspace.head.rows[: store.keyspace.head.size]:
+            # A resync can bring the context ahead of the log that has the library.
+            version += 2 * row.context + vector_covers(&store.keyspace.applied, row.origin, row.context)
+    return version
+
+
+def _version_of(Store store not None):
+    store.lock()
+    version = _stored_version(store)
+    store.unlock()
+    return version
+
+
 @cython.final
 cdef class Interpreter:
     """The Lua state of a node. Lua itself is loaded when the first script arrives.
@@ -310,7 +329,7 @@ cdef class Interpreter:
     def __cinit__(self, Store store not None):
         defaults = NodeConfig()
         self.store = store
-        self.catalog = catalog.Catalog(store)
+        self.catalog = catalog.Catalog(store, partial(_version_of, store))
         self.scope = KeyScope()
         self.busy_handler = BusyHandler()
         self.busy_threshold_ms = defaults.busy_reply_threshold_ms
@@ -355,6 +374,7 @@ cdef class Interpreter:
     def invalidate(self):
         """Drop all compiled code before the next script: the catalog may have changed without its version."""
         self.version = UINT64_MAX
+        self.catalog.invalidate()
 
     # -- running
 
@@ -507,13 +527,7 @@ cdef class Interpreter:
 
     cdef void _check_version(self) noexcept nogil:
         """Drop what was compiled if any node has flushed the scripts or changed a library since."""
-        cdef uint64_t version = 0
-        cdef Row row
-        if self.store.keyspace.load(SPACE_SYSTEM, VERSION) == 1:
-            # The context, unlike the value, also changes with a concurrent write that loses.
-            for row in self.store.keyspace.head.rows[: self.store.keyspace.head.size]:
-                # A resync can bring the context ahead of the log that has the library.
-                version += 2 * row.context + vector_covers(&self.store.keyspace.applied, row.origin, row.context)
+        cdef uint64_t version = _stored_version(self.store)
         if version != self.version:
             self.version = version
             self._close()

@@ -92,8 +92,9 @@ class CatalogCommand:
             # The index goes last, so that an interrupted command can be repeated.
             while deletes and await self._delete_page(name):
                 pass
-            for alias in aliases_of(self.host.store, database_number(self.database), name):
-                await self._put(alias, alias_record(name), b"")
+            if not self.host.is_finalized():  # a leader of release 0.6 would keep the aliases
+                for alias in aliases_of(self.host.store, database_number(self.database), name):
+                    await self._put(alias, alias_record(name), b"")
             record = await self._put(name, record, b"")
         return encode(OK)
 

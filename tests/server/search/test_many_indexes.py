@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from everwrite.bindings.access import system_set
 from everwrite.server.commands.handlers import index_catalog
-from everwrite.server.commands.handlers.index_catalog import alias_record, index_records, put_index, record_of
+from everwrite.server.commands.handlers.index_catalog import alias_record, aliases_in, index_records, put_index, record_of
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing.indexes import FOLLOW_SECONDS
 from tests.support.search import keys_in
@@ -56,3 +57,30 @@ def test_the_limits_are_exact_without_a_count_for_each_index(searcher, monkeypat
             put(b"more", b"", record)
     put(b"i7", index, b"")
     put(b"more", b"", index)
+
+
+def test_a_drop_takes_its_aliases_without_listing_the_catalog(searcher, monkeypatch):
+    store, listings, catalog_items = searcher.store, [], index_catalog.catalog_items
+    monkeypatch.setattr(index_catalog, "catalog_items", lambda store: listings.append(1) or catalog_items(store))
+    index = record_of([b"SCHEMA", b"g", b"TAG"])
+
+    def put(name, expected, record, number=b"0"):
+        put_index(SimpleNamespace(store=store, args=[b"EW.PUTINDEX", number, name, expected, record]))
+
+    for name in b"a", b"b", b"c":
+        put(name, b"", index)
+        put(name + b"1", b"", alias_record(name))
+        put(name + b"2", b"", alias_record(name))
+    put(b"other", b"", alias_record(b"a"), b"1")
+    put(b"a2", alias_record(b"a"), alias_record(b"b"))
+    searcher.hset("k", g="a")
+    put(b"a", index, b"")
+    assert [*aliases_in(store, 0)] == [b"a2", b"b1", b"b2", b"c1", b"c2"]
+    put(b"b", index, b"")
+    assert [*aliases_in(store, 0)] == [b"c1", b"c2"]
+    assert len(listings) == 1
+
+    # As if from another region.
+    system_set(store, b"indexes/0/c3", alias_record(b"c"))
+    put(b"c", index, b"")
+    assert (aliases_in(store, 0), aliases_in(store, 1)) == ({}, {b"other": b"a"})
