@@ -124,7 +124,7 @@ cdef object unfilled_partitions(Keyspace keys, int bits):
     bitmap = bytearray(len(PartitionSet(bytes((1 << bits) + 7 >> 3), bits).bitmap))
     with nogil:
         keys.lock()
-    for leaf in range(<size_t>1 << LEAF_BITS):
+    for leaf in range(<size_t>1 << LEAF_BITS if keys.unfilled.words != NULL else 0):
         if leaf_set_has(&keys.unfilled, leaf):
             bitmap[leaf >> (LEAF_BITS - bits) >> 3] |= 1 << (leaf >> (LEAF_BITS - bits) & 7)
     keys.unlock()

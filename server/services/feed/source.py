@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +37,8 @@ CATCH_UP_SECONDS: Final = 1.5
 LINGER_SECONDS: Final = 0.002
 # A commit of the node's own background work is not announced.
 RECHECK_SECONDS: Final = 0.25
+# Waits end on multiples of this, so that idle consumers share their wake-ups.
+BEAT_SECONDS: Final = 0.05
 SEARCHES_MAX: Final = 2
 # A longer wait for a search shows in the status.
 SEARCH_WAIT_SECONDS: Final = 1.0
@@ -70,17 +73,18 @@ class Source:
             store, self._reader, membership, arrivals, neighbours, call, timeout_seconds
         )
         self._searches, self._on_overuse = FairLimiter(SEARCHES_MAX), on_overuse
-        # The committed position at which readers began to wait, and what wakes them.
-        self._waiting: tuple[int, trio.Event] | None = None
+        self._waiting = trio.lowlevel.ParkingLot()
+        self._waiting_since = 0  # the committed position at which `watches_log` was set
+        self._rechecks = False  # one of the waiting readers has a timer, for all
         self.watches_log = False
         self._regions: dict[int, str] = {}
         self._authors: dict[int, str] = {}
 
     def log_grew(self) -> None:
         """The store may have committed changes."""
-        if self._waiting is not None and self._reader.committed > self._waiting[0]:
-            self._waiting[1].set()
-            self._waiting, self.watches_log = None, False
+        if self.watches_log and self._reader.committed > self._waiting_since:
+            self.watches_log = False
+            self._waiting.unpark_all()
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
         """Answer a request of another node."""
@@ -110,7 +114,7 @@ class Source:
         if not reader.is_located(shard):
             shard, rewind = await self._adopt(shard, request.host)
         elif request.wait_seconds > 0 and not reader.has_more(shard):
-            with trio.move_on_after(request.wait_seconds):
+            with trio.move_on_at(math.ceil((trio.current_time() + request.wait_seconds) / BEAT_SECONDS) * BEAT_SECONDS):
                 await self._wait_for_more(shard)
         # From here to the read nothing is awaited, so the partitions cannot move away in between.
         partitions = self._check_replica(shard)
@@ -169,12 +173,26 @@ class Source:
         return not any(node == author and applied.get(other, 0) > timestamp for other, node in self._authors.items())
 
     async def _wait_for_more(self, shard: Shard) -> None:
-        while not self._reader.has_more(shard):
-            if self._waiting is None:
-                self._waiting, self.watches_log = (self._reader.committed, trio.Event()), True
-            with trio.move_on_after(RECHECK_SECONDS):
-                await self._waiting[1].wait()
+        committed = self._reader.committed
+        try:
+            while not self._reader.has_more(shard):
+                if not self.watches_log:
+                    self._waiting_since, self.watches_log = committed, True
+                await (self._waiting.park() if self._rechecks else self._recheck())
+                committed = self._reader.committed
+        finally:
+            if not self._rechecks:
+                self._waiting.unpark()  # it takes the timer over
         await trio.sleep(LINGER_SECONDS)
+
+    async def _recheck(self) -> None:
+        self._rechecks = True
+        try:
+            with trio.move_on_after(RECHECK_SECONDS):
+                await self._waiting.park()
+        finally:
+            self._rechecks = False
+            self.log_grew()
 
     def _learn_names(self) -> None:
         if not self._store.applied.keys() <= self._regions.keys():
