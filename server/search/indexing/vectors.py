@@ -321,10 +321,13 @@ class Vectors:
         self, vector: Array, docs: BitMap, take: Callable[[Array, Array], object], k: int = 0, ef: int = 0
     ) -> Steps[None]:
         """Call `take(ids, distances)` for all `docs`, which have vectors. With `ef`, graphs give only `k` each."""
+        count = len(docs)
         # Vectors can move to another segment between two steps.
         while segment := next((each for each in self.segments if each.docs.intersect(docs)), None):
             some = docs & segment.docs
-            found = segment.search(vector, some, k, ef) if ef and isinstance(segment, _Graph) else None
+            # A graph with a part of the vectors has fewer of the nearest, so it needs fewer candidates.
+            own_ef = math.ceil(ef * math.sqrt(len(some) / count))
+            found = segment.search(vector, some, k, own_ef) if ef and isinstance(segment, _Graph) else None
             docs = docs - some
             if found is None:
                 if len(some) > self._step:

@@ -60,6 +60,7 @@ class Scheduler:
         self._jobs: deque[_Job] = deque()
         self._wanted = trio.Event()
         self._credit_seconds = SLICE_SECONDS
+        self._ended_at = 0.0  # of the last query that `submit` ran
 
     def submit(
         self, work: Work, seconds: float, done: Callable[[bytes], object], is_abandoned: Callable[[], bool]
@@ -68,8 +69,10 @@ class Scheduler:
         memory, began = Allowance(self.memory), time.monotonic()
         job, reply = _Job(work(memory), memory, began + seconds, done, is_abandoned), None
         if self._credit_seconds > 0:
-            reply = self._advance(job, began + SLICE_SECONDS)
-            self._credit_seconds -= time.monotonic() - began
+            # The time since the last query was the loop's, so a light load needs no turn of `run`.
+            credit = min(self._credit_seconds + began - self._ended_at, SLICE_SECONDS)
+            reply, self._ended_at = self._advance(job, began + SLICE_SECONDS), time.monotonic()
+            self._credit_seconds = credit - (self._ended_at - began)
         if reply is None:
             self._jobs.append(job)
         if reply is None or self._credit_seconds <= 0:
