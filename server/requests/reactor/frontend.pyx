@@ -466,12 +466,13 @@ cdef class Frontend:
         cdef Executor executor = self.executor
         cdef CommandStats stats = self.command_stats
         cdef Connection* c = connections.first
-        blocked = len(self.blocking.clients)
+        cdef Py_ssize_t at, blocked = len(self.blocking.clients)
+        cdef bint paused
         while c != NULL:
             paused = connections.pause and has_socket(c) and input_waiting(c).size and not must_wait(c)
-            blocked += (c.pending.state == PENDING_DEFERRED or bool(paused)) and is_open(c)
+            if (paused or c.pending.state == PENDING_DEFERRED) and is_open(c):
+                blocked += 1
             c = c.lists.next
-        calls = [(info.name, stats.calls[index]) for index, info in enumerate(_TABLE)]
         return {
             "connected_clients": connections.connected,
             "blocked_clients": blocked,
@@ -512,7 +513,7 @@ cdef class Frontend:
             "read_timeouts": self.reads.read_timeouts + self.replies.read_timeouts,
             "write_timeouts": self.replies.write_timeouts,
             **self.forwarder.statistics(),
-            "commands": {name: count for name, count in calls if count},
+            "commands": {_TABLE[at].name: stats.calls[at] for at in range(len(_TABLE)) if stats.calls[at]},
         }
 
     def latency(self):

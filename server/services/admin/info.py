@@ -6,7 +6,6 @@ import math
 import os
 import resource
 import secrets
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -51,17 +50,11 @@ Lines = dict[str, object]
 
 
 def _resident_bytes() -> int:
-    """Resident memory of this process; its peak where the system doesn't tell the current value."""
-    try:
-        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    except OSError, IndexError, ValueError:
-        return _peak_bytes()
-    return pages * resource.getpagesize()
+    return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
 
 
 def _peak_bytes() -> int:
-    unit = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 def human_bytes(count: int) -> str:
@@ -130,12 +123,11 @@ def _memory(host: Host) -> Lines:
 
 
 def _persistence(host: Host) -> Lines:
-    failed = host.frontend.statistics()["failed"]
     return {
         "loading": int(host.frontend.loading),
         "async_loading": 0,
         "aof_enabled": 1,
-        "aof_last_write_status": "err" if failed or host.store.statistics()["read_only"] else "ok",
+        "aof_last_write_status": "err" if host.frontend.failed or host.store.statistics()["read_only"] else "ok",
         "durability": host.config.durability,
     }
 
@@ -287,9 +279,9 @@ _MODULE_LINES = [
     ("module", f"name={each['name']},ver={each['ver']},api=1,filters=0,usedby=[],using=[],options=[]")
     for each in BUILT_IN_MODULES
 ]
-_NOT_BY_DEFAULT = {"commandstats", "latencystats", "everwrite", "nodes"}
-# Many clients send a plain INFO on each new connection, and these sections are the expensive ones.
-_SAMPLED = {"memory", "replication", "modules"}
+_DEFAULT = SECTIONS.keys() - {"commandstats", "latencystats", "everwrite", "nodes"}
+# Many clients send a plain INFO on each new connection. Only these of its sections are computed each time.
+_CURRENT = {"clients", "stats", "errorstats", "keyspace"}
 
 
 class Info:
@@ -298,7 +290,7 @@ class Info:
     def __init__(self, host: Host) -> None:
         self.fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
         self._host = host
-        self._samples: dict[str, str] = {}
+        self._samples: dict[tuple[object, ...], str] = {}  # by section and the values of its `own` fields
         self._sampled_at = -math.inf
 
     def text(self, wanted: Sequence[str], own: Mapping[str, Callable[[], Mapping[str, object]]]) -> str:
@@ -306,16 +298,23 @@ class Info:
 
         Unknown sections are left out, as in Redis. Without `wanted`, some sections are up to `SAMPLE_SECONDS` old.
         """
-        names = {name.lower() for name in wanted} or {"default"}
+        names = {name.lower() for name in wanted} or _DEFAULT
         if names & {"all", "everything"}:
-            names |= SECTIONS.keys()
-        if "default" in names:
-            names |= SECTIONS.keys() - _NOT_BY_DEFAULT
-        if not wanted and time.monotonic() >= self._sampled_at + SAMPLE_SECONDS:
-            self._samples = {name: self._section(name, dict) for name in _SAMPLED}
-            self._sampled_at = time.monotonic()
-        samples = {} if wanted else self._samples
-        return "\r\n".join([samples.get(x) or self._section(x, own.get(x, dict)) for x in SECTIONS if x in names])
+            names = {*SECTIONS}
+        elif "default" in names:
+            names = names | _DEFAULT
+        # Clients wait for the end of loading, so that must show at once.
+        write = self._section if wanted or self._host.frontend.loading else self._sampled_section
+        if time.monotonic() >= self._sampled_at + SAMPLE_SECONDS:
+            self._samples, self._sampled_at = {}, time.monotonic()
+        return "\r\n".join([write(name, own.get(name, dict)) for name in SECTIONS if name in names])
+
+    def _sampled_section(self, name: str, own: Callable[[], Mapping[str, object]]) -> str:
+        if name in _CURRENT:
+            return self._section(name, own)
+        if (key := (name, *own().values())) not in self._samples:
+            self._samples[key] = self._section(name, own)
+        return self._samples[key]
 
     def drop_samples(self) -> None:
         """Make the next reply current."""

@@ -155,6 +155,9 @@ def test_a_plain_info_samples_memory_and_counts_keys_exactly(host, peer, monkeyp
     assert shown("memory") == ("1", "")
     peer.ask("CONFIG", "RESETSTAT")
     assert shown()[0] == "2"
+    for loading in True, False:
+        host.frontend.client_control.set_loading(loading, False)
+        assert info_of(text_of(peer.ask("INFO")))["loading"] == str(int(loading))
 
 
 @pytest.mark.parametrize(
