@@ -93,11 +93,11 @@ cdef class Sequences:
         it[0] = NULL
         if index >= size:
             return 0
-        status = rank_find(self.keys, KIND_SEQUENCE, size - 1 - index if from_end else index)
-        if status <= 0:
+        index = size - 1 - index if from_end else index
+        if index and (status := rank_find(self.keys, KIND_SEQUENCE, index)) <= 0:
             return status
         place = buffer_slice(&self.keys.order.place_found)
-        status = self._items_start(False, &place, False, it)
+        status = self._items_start(False, &place if index else NULL, False, it)
         return status if status < 0 else self.items_next(it[0], position, value)
 
     cdef int items_open_at(

@@ -7,7 +7,13 @@ import pytest
 
 from everwrite.bindings.access import system_set
 from everwrite.server.commands.handlers import index_catalog
-from everwrite.server.commands.handlers.index_catalog import alias_record, aliases_in, index_records, put_index, record_of
+from everwrite.server.commands.handlers.index_catalog import (
+    alias_record,
+    aliases_in,
+    index_records,
+    put_index,
+    record_of,
+)
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing.indexes import FOLLOW_SECONDS
 from tests.support.search import keys_in
