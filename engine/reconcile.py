@@ -46,13 +46,12 @@ from everwrite.api.reconcile_messages import (
 )
 from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
 from everwrite.bindings.access import system_items
-from everwrite.crdt.batch import STATES, decode_batch, encode_batch
+from everwrite.crdt.batch import STATES, decode_batch
 from everwrite.crdt.clock import compare, covers
 from everwrite.crdt.horizons import Horizon, as_horizon
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.crdt.need import Joining
 from everwrite.crdt.partitions import PartitionSet
-from everwrite.crdt.parts import as_body
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.crdt.stability import INCARNATION_BITS
 from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
@@ -65,7 +64,7 @@ from everwrite.replica.repair.range_sums import (
     sums_of_items,
     sums_of_leaves,
 )
-from everwrite.replica.repair.state_parts import StateParts, parts_of
+from everwrite.replica.repair.state_stream import StateStream
 from everwrite.replica.sending.withholding import unheld_keys
 from everwrite.replica.store import Store
 
@@ -77,7 +76,6 @@ __all__ = ["EXAMPLES_MAX", "Initiator", "Reconciled", "Responder", "sync"]
 type Portions[T] = Generator[None, None, T]
 # A conversation stops where it asks something, and in the middle of what takes long.
 type _Talk[T] = Generator[Message | None, Message, T]
-type _Collected = tuple[list[bytes | StateParts], int]
 
 LEAF_BITS: Final = 14
 NODES_MAX: Final = 1024
@@ -91,7 +89,6 @@ WINDOW_LEAVES: Final = 1024
 STATES_BYTES: Final = 1 << 20
 """States go in messages of about this size; a single larger one goes alone."""
 _LISTED_BITS: Final = 58
-_SYSTEM_SPACE: Final = b"\1"
 
 
 def children_of(prefixes: Numbers, bits: int, finer: int) -> Numbers:
@@ -238,7 +235,7 @@ class Initiator:
         self._partitions = partitions or b""
         self._bits = bits
         self._contents = Contents(store, store.placement if partitions else WHOLE_KEY, withheld)
-        self._outbox, self._scope = _Outbox(store, received), object()
+        self._outbox, self._scope = StateStream(store, STATES_BYTES, received), object()
         self._conversation = self._converse() if entries_since is None else self._fetch_entries(entries_since)
         self._counts = Counter[str]()
         self._examples: list[bytes] = []
@@ -469,7 +466,8 @@ class Responder:
         self._store = store = _internal(store)
         self._withheld = withheld
         self._contents = Contents(store, WHOLE_KEY, withheld)
-        self._outbox, self._entries_outbox = _Outbox(store, received), _Outbox(store, None, _collect_entries)
+        self._outbox = StateStream(store, STATES_BYTES, received)
+        self._entries_outbox = StateStream(store, STATES_BYTES, of_system=True)
         self._scope = object()  # of the parts that it receives
         self.recorded = False  # as in `Initiator`
 
@@ -559,63 +557,6 @@ class Responder:
     def _states(self, keys: list[bytes], wanted: list[bytes]) -> Portions[States]:
         batch, taken = yield from self._outbox.collect(keys)
         return States(batch, wanted, keys[taken:])
-
-
-def _collect_entries(store: Store, names: list[bytes], limit: int) -> _Collected:
-    """`exchange.collect_states` for system entries."""
-    states: list[bytes | StateParts] = []
-    for name in names:
-        state = store.key_state(_SYSTEM_SPACE + name)
-        if (limit := limit - len(state)) < 0 and states:
-            break
-        states.append(state)
-    return states, len(states)
-
-
-class _Outbox:
-    """States on their way out, a message at a time; one that is large in parts, as it was when it began."""
-
-    def __init__(
-        self,
-        store: Store,
-        received: dict[int, int] | None,
-        read: Callable[[Store, list[bytes], int], _Collected] = exchange.collect_states,
-    ) -> None:
-        self._store, self._received, self._read = store, {} if received is None else received, read
-        self._key: bytes | None = None
-        self._parts: StateParts | None = None
-        self._sent = 0
-        self.has_resumed = False  # whether it has skipped parts of the last large state
-
-    def collect(self, keys: list[bytes]) -> Generator[None, Any, tuple[bytes, int]]:
-        """A batch with states of the first of these keys, or with a part of one, and how many keys it finishes."""
-        if not keys:
-            self.release()
-            return b"", 0
-        if self._parts is None or keys[0] != self._key:
-            states, taken = self._read(self._store, keys, STATES_BYTES)
-            small = [each for each in states if isinstance(each, bytes)]
-            if len(small) == len(states) and (len(small) != 1 or len(small[0]) <= STATES_BYTES):
-                return self._pack(small), taken
-            parts = parts_of(states[0])
-            while not parts.prepare():
-                yield
-            self._key, self._parts = keys[0], parts
-            self._sent = min(self._received.pop(parts.name, 0), len(parts) - 1)
-            self.has_resumed = self._sent > 0
-        batch = self._pack([self._parts[self._sent]])
-        self._sent += 1
-        if self._sent < len(self._parts):
-            return batch, 0
-        self.release()
-        return batch, 1
-
-    def release(self) -> None:
-        """Forget the state that is under way."""
-        self._key = self._parts = None
-
-    def _pack(self, states: list[bytes]) -> bytes:
-        return encode_batch(STATES, [], len(states), as_body(states)) if states else b""
 
 
 def _join(

@@ -22,14 +22,13 @@ import msgspec
 
 from everwrite.api.database import Database
 from everwrite.api.expiry import repair_all
-from everwrite.crdt.batch import STATES, decode_batch, encode_batch
-from everwrite.crdt.parts import as_body
+from everwrite.crdt.batch import decode_batch
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair import exchange
-from everwrite.replica.repair.leaf_scan import keys_from
-from everwrite.replica.repair.state_parts import StateParts, parts_of
+from everwrite.replica.repair.leaf_scan import finished, keys_from
+from everwrite.replica.repair.state_stream import StateStream
 from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.exchange_file import ExchangeFile, Header
 from everwrite.server.common.placement.file import RingFile, decode_rings
@@ -272,7 +271,7 @@ class Migration:
 
     def _moving_states(self, rule: PlacementRule) -> Iterator[bytes]:
         """Batches of states. Those of one batch belong to one partition, so that importers can filter by batch."""
-        store, bits = self._store, self._bits
+        store, bits, stream = self._store, self._bits, StateStream(self._store, _BATCH_BYTES)
         start: bytes | None = b""
         while start is not None:
             keys, start = keys_from(store._keyspace, _LEAVES, start, 64 * _KEYS_AT_ONCE)
@@ -283,10 +282,10 @@ class Migration:
                     moving.setdefault(after, []).append(key)
             for partition, pending in moving.items():
                 while pending:
-                    states, taken = exchange.collect_states(store, pending, _BATCH_BYTES)
+                    batch, taken = finished(stream.collect(pending))
                     del pending[:taken]
-                    for group in _groups_of(states):
-                        yield partition.to_bytes(2, "little") + encode_batch(STATES, [], len(group), as_body(group))
+                    if batch:
+                        yield partition.to_bytes(2, "little") + batch
 
     def _exports(self, rule: PlacementRule) -> tuple[list[ExchangeFile], list[str]]:
         """The checked exports of all data nodes, and the nodes whose exports are missing."""
@@ -350,15 +349,3 @@ class Migration:
             store.mark_filled(held, bits)
             while store.purge(bitmap_of(others, self._partitions), bits, _KEYS_AT_ONCE):
                 store.maintain()
-
-
-def _groups_of(states: list[bytes | StateParts]) -> Iterator[list[bytes]]:
-    """The contents of the batches for these states. A large state, which comes alone, has a batch for each part."""
-    if len(states) != 1:
-        yield [each for each in states if isinstance(each, bytes)]
-        return
-    parts = parts_of(states[0])
-    while not parts.prepare():
-        pass
-    for index in range(len(parts)):
-        yield [parts[index]]
