@@ -21,7 +21,6 @@ from typing import Any
 import msgpack
 
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import access
 from everwrite.crdt.batch import CLAIM, decode_batch
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import BackupError, ConfigError, CorruptionError, FormatError, shown_key
@@ -47,7 +46,6 @@ __all__ = ["Salvaged", "diagnose", "salvage"]
 
 _TABLE = re.compile(r"([0-9]{16})\.table", re.ASCII)
 _KEYS_NAMED = 100_000
-_PAGE = 1000
 # A salvage keeps timestamps as they are, however far ahead; `repair-clock` moves them afterwards.
 _ANY_DRIFT_MS = 1 << 48
 _HEADER_BYTES = 64
@@ -295,14 +293,6 @@ def salvage(path: str | os.PathLike[str], to: str | os.PathLike[str]) -> tuple[R
         lock.release()
 
 
-def _all_keys(db: Database) -> Iterator[bytes]:
-    start = b""
-    while page := access.keys(db, start, _PAGE):
-        for key, _ in page:
-            yield key
-        start = page[-1][0] + b"\0"
-
-
 class _Rescue:
     """Brings tables and log together in a scratch store, and hands its keys to a new one."""
 
@@ -485,7 +475,7 @@ class _Rescue:
         """Keys of the new store of which a lost range may have held something."""
         if not self.ranges and not self.uncertain:
             return
-        for key in _all_keys(db):
+        for key, _ in db._keys(b""):
             head = bytes([_SPACE_USER]) + key
             if (
                 key in self.uncertain

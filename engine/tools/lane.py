@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import access, contents, json_access, stream_access
+from everwrite.bindings import contents, json_access, stream_access
 from everwrite.crdt.clock import merge
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import ConfigError
@@ -198,18 +198,12 @@ def _find_note(others: _Side, here: _Side) -> _Note:
 
 def _additions(others: _Side, here: _Side, written: bytes | None) -> Iterator[Addition]:
     """The additions, without what was written up to the key `written`."""
-    keys = (key for key, _ in groupby(merge_sorted(*map(_keys, (*others.stores, *here.stores)))))
+    listings = (store._keys(b"") for store in (*others.stores, *here.stores))
+    keys = (key for key, _ in groupby(key for key, _ in merge_sorted(*listings)))
     while page := list(islice(keys, _KEYS_AT_ONCE)):
         for addition in _compare(others, here, page):
             if written is None or addition.key > written or addition.by_hand:
                 yield addition
-
-
-def _keys(store: Database) -> Iterator[bytes]:
-    start = b""
-    while page := access.keys(store, start, _KEYS_AT_ONCE):
-        yield from (key for key, _ in page)
-        start = page[-1][0] + b"\0"
 
 
 def _compare(others: _Side, here: _Side, keys: Iterable[bytes]) -> Iterator[Addition]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -185,13 +186,7 @@ class KeyJobs:
 
 def _keys(store: Database, prefix: bytes, start: bytes) -> Iterator[tuple[bytes, str]]:
     """The stored keys with a prefix from `start` on, with their kinds."""
-    start = max(start, prefix)
-    while page := access.keys(store, start, BATCH_KEYS):
-        for key, kind in page:
-            if not key.startswith(prefix):
-                return
-            yield key, kind
-        start = page[-1][0] + b"\0"
+    return takewhile(lambda each: each[0].startswith(prefix), store._keys(max(start, prefix)))
 
 
 def batches[T](items: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list[T]]:
