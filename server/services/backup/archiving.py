@@ -24,14 +24,10 @@ class Discontinuity(BackupError):
     """A node's log no longer tells every update of its partitions, so only a new backup can go on from here."""
 
 
-def count_keys(sources: list[Source], positions: list[Position]) -> int | None:
-    """The keys of a region; None if a node does not tell. An estimate where only some of a node's partitions count."""
-    total = 0.0
-    for source, position in zip(sources, positions, strict=True):
-        if position.keys is None:
-            return None
-        total += position.keys * len(source.partitions) / len(position.partitions)
-    return math.ceil(total)
+def count_keys(sources: list[Source], positions: list[Position]) -> int:
+    """The keys of a region. An estimate where only some of a node's partitions count."""
+    pairs = zip(sources, positions, strict=True)
+    return math.ceil(sum(at.keys * len(source.partitions) / len(at.partitions) for source, at in pairs))
 
 
 class LogCopier:
@@ -54,9 +50,8 @@ class LogCopier:
         if erasures := {each for position in positions for each in position.erasures} - self._erasures:
             record_erasures(self._nodes, self._repository)
             self._erasures |= erasures
-        reported = [each.coverage for each in positions if each.coverage]
-        coverage = reduce(Coverage.meet, reported) if reported else None
-        if backup.coverage and coverage and coverage.held != backup.coverage.held:
+        coverage = reduce(Coverage.meet, (each.coverage for each in positions))
+        if backup.coverage and coverage.held != backup.coverage.held:
             raise Discontinuity(f"region {backup.region} has gained or lost keys, by a bootstrap or a residency rule")
         gaps = [
             self.copy(source, start, position.log_end, gap, 0 if position.missing else position.complete_ms)
@@ -71,8 +66,8 @@ class LogCopier:
             sorted({region for position in positions for region in position.missing}),
             count_keys(backup.sources, positions),
             merge_flushes(archive.flushes, *(position.flushes for position in positions)),
-            coverage.positions if coverage else None,
-            coverage.origins if coverage else None,
+            coverage.positions,
+            coverage.origins,
         )
 
     def synchronize(self, source: Source, *, resumes: bool = False) -> Position:

@@ -98,10 +98,11 @@ class Capture:
             # The log comes first: the nodes do not keep it for us.
             sources = [self._copy_log(source, start) for source, start in zip(sources, starts, strict=True)]
             lagging = sorted({region for position in positions for region in position.missing})
+            coverage = reduce(Coverage.meet, (each.coverage for each in (*opened.positions, *positions)))
             backup = Backup(
                 layout.cluster, layout.region, layout.regions, layout.bits, cut_ms, lagging, sources,
                 count_keys(sources, positions), merge_flushes(*(position.flushes for position in positions)),
-                self._coverage([*opened.positions, *positions], lagging),
+                replace(coverage, lagging=tuple(lagging)),
             )  # fmt: skip
             on_cut(backup)
             for source, missing in zip(sources, parts, strict=True):
@@ -116,10 +117,6 @@ class Capture:
                 self._nodes.fetch("POST", f"/v1/backup/completed?at_ms={cut_ms}", None)
         self._progress("backing up", self._total, self._total)
         return backup
-
-    def _coverage(self, positions: list[Position], lagging: list[str]) -> Coverage:
-        reported = [each.coverage for each in positions if each.coverage]
-        return replace(reduce(Coverage.meet, reported), lagging=tuple(lagging))
 
     def _source(self, node: str, snapshot: Snapshot, previous: Source | None) -> Source:
         series = previous.series if previous is not None and previous.run == snapshot.run else snapshot.run

@@ -59,7 +59,7 @@ class PollRegion(msgspec.Struct, frozen=True, tag=True):
 class Position(msgspec.Struct, frozen=True):
     """The log up to `log_end` has every update of `partitions` up to `complete_ms`, except those of `missing` regions.
 
-    `run` names the node's process. Log positions mean nothing across runs, since a data directory may be rolled back.
+    `run` names the node's process. Log positions can be reused across runs, since a data directory may be rolled back.
     `keys` counts the keys of its store. `erasures` changes with each erasure.
     """
 
@@ -68,10 +68,10 @@ class Position(msgspec.Struct, frozen=True):
     complete_ms: int
     partitions: list[int]
     missing: list[str]
-    keys: int | None = None
-    flushes: list[Flush] = []
-    coverage: Coverage | None = None
-    erasures: list[bytes] = []
+    keys: int
+    flushes: list[Flush]
+    coverage: Coverage
+    erasures: list[bytes]
 
 
 class OpenSnapshot(msgspec.Struct, frozen=True, tag=True):

@@ -56,7 +56,7 @@ class Snapshots:
             try:
                 # Raises the node's clock above every acknowledged write, so that the cut includes them.
                 position = self._nodes.synchronize(node)
-                unfilled = bool(position.coverage and position.coverage.unfilled)
+                unfilled = position.coverage.unfilled
                 if unfilled and (not waits[node] or time.monotonic() < deadline):
                     candidates[node], waits[node] = held, waits[node] + 1
                     time.sleep(FILL_POLL_SECONDS)

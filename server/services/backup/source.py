@@ -145,9 +145,9 @@ class BackupSource:
             for node in ring.data_nodes():
                 nursery.start_soon(synchronize, node)
         own = replace(self._coverage(), unfilled=False)
-        filled = [each for each in positions if not (each.coverage and each.coverage.unfilled)]
+        filled = [each for each in positions if not each.coverage.unfilled]
         counted = filled if len({p for each in filled for p in each.partitions}) == ring.partitions else positions
-        parts = [each.coverage for each in counted if each.coverage]
+        parts = [each.coverage for each in counted]
         return replace(reduce(Coverage.meet, parts or [replace(own, lagging=own.regions)]), standbys=False)
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
