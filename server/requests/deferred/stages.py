@@ -204,7 +204,7 @@ class Stages:
         try:
             reply = await across.run(
                 keys, seconds, attempt, writes=is_write(words), overwrites=_overwrites(words),
-                written=None if script is None else lambda: sorted(script.written),
+                used=None if script is None else lambda: sorted(script.used),
             )  # fmt: skip
         finally:
             answered = reply is not None and reply != b"" and not reply.startswith(TIMEOUT_REPLIES)

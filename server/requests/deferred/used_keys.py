@@ -19,10 +19,10 @@ __all__ = ["UNSETTLED", "UsedKeys", "may_use_undeclared"]
 
 # Names that come from the clock or from a busy counter differ in every run, so the trials must end.
 TRIALS: Final = 2
-# For keys that a command reads at GLOBAL_QUORUM. One that is new after these would be stale, so the command fails.
-READ_TRIALS: Final = 8
+# At GLOBAL_QUORUM. A key that is new after these may be stale, so the command fails.
+STRICT_TRIALS: Final = 8
 UNSETTLED: Final = (
-    b"-TRYAGAIN the command reads other undeclared keys in each run, so that a majority of the regions cannot be "
+    b"-TRYAGAIN the command uses other undeclared keys in each run, so that a majority of the regions cannot be "
     b"asked for them; nothing was done: pass them in KEYS\r\n"
 )
 
@@ -48,12 +48,11 @@ class UsedKeys:
     """A trace, as in `ForwardedBatches.serve_forward`, over the runs of one command. It consults `home_trace` first.
 
     `bars(keys)`: whether the command will be refused these keys. `is_current(key)`: whether a key needs no wait.
-    `is_strict`: no other key may be read without one.
+    `is_strict`: no other key may be used without one.
 
     Attributes:
         awaited: The keys to wait for before a run.
         used: The declared keys, and the others of the last run.
-        written: The declared keys, and the others that the last run wrote.
     """
 
     def __init__(
@@ -71,8 +70,8 @@ class UsedKeys:
 
     def begin_run(self, *, behind: bool) -> None:
         """Forget the last run. `behind`: the session's token is ahead of the log, so trials go on until it is not."""
-        self._may_try = behind or self._trials < TRIALS
-        self.used, self.written, self._is_trial = {*self._declared}, {*self._declared}, False
+        self._may_try = behind or self._is_strict or self._trials < TRIALS
+        self.used, self._is_trial = {*self._declared}, False
 
     def __call__(self, key: bytes | int, writes: bool) -> bool:
         """Note the use of a key, or of a whole database. Returns whether the run can stand."""
@@ -80,17 +79,14 @@ class UsedKeys:
             return False
         if isinstance(key, bytes) and not self._bars([key]):
             self.used.add(key)
-            if writes:
-                self.written.add(key)
-            may_try = self._may_try or (self._is_strict and not writes)
-            if may_try and key not in self.awaited and not self._is_current(key):
+            if self._may_try and key not in self.awaited and not self._is_current(key):
                 self._is_trial = True
         return not self._is_trial
 
     @property
     def is_unsettled(self) -> bool:
         """Whether a strict command has used up its trials."""
-        return self._is_strict and self._trials > READ_TRIALS
+        return self._is_strict and self._trials > STRICT_TRIALS
 
     def end_trial(self) -> bool:
         """After a refused run: whether it was a trial, whose keys are now `awaited`."""

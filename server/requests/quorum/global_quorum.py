@@ -267,13 +267,13 @@ class GlobalQuorum:
         *,
         writes: bool,
         overwrites: Mapping[bytes, bytes] | None,
-        written: Callable[[], Sequence[bytes]] | None = None,
+        used: Callable[[], Sequence[bytes]] | None = None,
     ) -> bytes | None:
         """Carry out a command of Redis, and give its reply.
 
         `command(level, seconds)` runs it in this region; its reply is an error, or none, when nothing was done.
         `overwrites`: what it writes, if it does the same, and answers the same, whatever the keys hold.
-        `written()`: for a script, the keys that its run may have changed, even if the reply is an error.
+        `used()`: for a script, the keys that its run has read, or may have changed even if the reply is an error.
         Raises what `before` and `after` raise.
         """
         deadline = trio.current_time() + seconds
@@ -288,8 +288,8 @@ class GlobalQuorum:
         reply = await command(Level.LOCAL_QUORUM, left())
         if not reply or reply.startswith(TIMEOUT_REPLIES):
             return reply
-        keys = keys if written is None else written()
-        if reply.startswith(b"-") and (written is None or self._last_own_write(keys) <= since):
+        keys = keys if used is None else used()
+        if reply.startswith(b"-") and (used is None or self._last_own_write(keys) <= since):
             return reply
         overtaken = await self.after(keys, left(), unread)
         if overtaken is None:

@@ -119,7 +119,7 @@ def test_sort_reads_its_patterns_from_the_other_region(connect):
     assert sorter.sort("list", by="weight:*") == [b"2", b"1"]
 
 
-def test_a_script_with_new_key_names_in_each_run_writes_and_publishes_once(connect):
+def test_a_script_with_new_key_names_in_each_run_is_refused_without_any_effect(connect):
     script = """
         local key = 'at:' .. table.concat(redis.call('TIME'), '.')
         redis.call('INCR', key) redis.call('PUBLISH', 'times', key) return key
@@ -128,10 +128,17 @@ def test_a_script_with_new_key_names_in_each_run_writes_and_publishes_once(conne
     with local.pubsub() as subscription:
         subscription.subscribe("times")
         subscription.get_message(timeout=30)
-        key = connect("slow").eval(script, 0)
+        with pytest.raises(redis.ResponseError, match="pass them in KEYS"):
+            connect("slow").eval(script, 0)
         local.publish("times", "end")
-        assert [subscription.get_message(timeout=30)["data"] for _ in range(2)] == [key, b"end"]
-    assert local.keys("at:*") == connect("fast", "ONE").keys("at:*") == [key]
+        assert subscription.get_message(timeout=30)["data"] == b"end"
+    assert local.keys("at:*") == connect("fast", "ONE").keys("at:*") == []
+
+
+def test_a_script_that_writes_repairs_the_undeclared_keys_that_it_has_read(connect):
+    connect("slow", "ONE").set("unrepaired", "seen")
+    assert connect("slow").eval("redis.call('SET', 'log', 1) return redis.call('GET', 'unrepaired')", 0) == b"seen"
+    assert connect("fast", "ONE").get("unrepaired") == b"seen"
 
 
 def test_a_chain_of_stale_keys_is_followed_or_refused(connect):
