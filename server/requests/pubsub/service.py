@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial, reduce
 from operator import or_
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -27,6 +28,7 @@ from everwrite.server.requests.pubsub.recovered import decode_record, encode_rec
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.topics import (
     CHANNEL,
+    EXPIRED,
     FLUSH,
     PATTERN,
     REGIONAL,
@@ -53,8 +55,10 @@ __all__ = ["PubSub"]
 # How long a subscription waits for a node of the region that is connected but does not answer.
 CONFIRM_SECONDS: Final = 1.0
 EXPIRY_SECONDS: Final = 0.02
-# How long expired keys are kept for the next leader to announce.
-REPLAY_SECONDS_MAX: Final = 10.0
+# A new leader announces the keys again that expired this long before its predecessor was last heard.
+REPLAY_SECONDS: Final = 0.25
+# A node remembers so many `expired` events, to drop those that come again.
+EXPIRED_EVENTS_MAX: Final = 65_536
 PRELOAD_SECONDS: Final = 0.001
 # While a leader's reports cannot reach this node, tracking clients drop their caches at this interval.
 BLIND_SECONDS: Final = 1.0
@@ -84,8 +88,8 @@ class PubSub:
     """A node's channels, keyspace notifications and client tracking; the listener of `frontend.events`.
 
     `perform` carries out the effects of `router`. `data_nodes()` gives the other data nodes of the region.
-    `silence(node)`: for how many seconds a node of the region has not been heard. `commands` has the handlers for
-    `Control`. Everything runs in the thread of the trio loop.
+    `silence(node)`: for how many seconds a node of the region has not been heard. `is_finalized()`: whether no node of
+    release 0.6 is left. `commands` has the handlers for `Control`. Everything runs in the thread of the trio loop.
     """
 
     def __init__(
@@ -98,6 +102,7 @@ class PubSub:
         data_nodes: Callable[[], Collection[str]] = tuple,
         on_overuse: OnOveruse = ignore_overuse,
         silence: Callable[[str], float] = lambda _node: 0.0,
+        is_finalized: Callable[[], bool] = lambda: True,
     ) -> None:
         self.router = router
         limit = config.pubsub_buffer_bytes, config.pubsub_soft_buffer_bytes, config.pubsub_soft_buffer_seconds
@@ -121,6 +126,8 @@ class PubSub:
         self._leaders = LeadersChanged()
         self._unled = 0  # the partitions that have lost their leader, as a bit mask
         self._announced_ms = 0.0  # the leaders have announced all keys that expired before this time
+        self._is_finalized = is_finalized
+        self._expired: OrderedDict[int, None] = OrderedDict()  # hashes of the latest `expired` events
         self._published = self._staged_bytes = 0
         self._polling = False
         self.watches_log = False
@@ -278,9 +285,11 @@ class PubSub:
             if after != before or self._has_room(message[1], message[2]):
                 self._stage(message)
 
-    def expired(self, key: bytes) -> tuple[list[Publication], list[Publication]]:
+    def expired(self, key: bytes, expiry_ms: int) -> tuple[list[Publication], list[Publication]]:
         """The keyspace events and the invalidations for a stored key whose expiry time has come."""
         messages = self._notifications.of_expiry(key)
+        if self._is_finalized():
+            messages = [(EXPIRED, channel, expiry_ms.to_bytes(8) + payload) for _, channel, payload in messages]
         if not self._changes.is_open:
             return messages, []
         self._changes.note_expired(key)
@@ -401,9 +410,8 @@ class PubSub:
 
     def _note_announced(self) -> None:
         """A leader announces expired keys for as long as it is heard. Its successor starts from there."""
-        if self._watches_expiry:
-            lag = max((self._silence(node) + EXPIRY_SECONDS for node, _ in self._leaders.leaders), default=0.0)
-            lag = REPLAY_SECONDS_MAX if self._unled else min(lag, REPLAY_SECONDS_MAX)
+        if self._watches_expiry and not self._unled:
+            lag = max((self._silence(node) + REPLAY_SECONDS for node, _ in self._leaders.leaders), default=0.0)
             self._announced_ms = max(self._announced_ms, self._store.wall_ms() - 1000 * lag)
 
     def _cross(self, tag: int, messages: list[Publication]) -> None:
@@ -414,8 +422,18 @@ class PubSub:
         return [self.router.region] if regional else [self.router.region, *self.router.elsewhere]
 
     def _deliver_here(self, messages: Sequence[Publication]) -> None:
-        self.channels.deliver(messages)
+        self.channels.deliver(self._without_repeats(messages))
         self.tracking.deliver(messages)
+
+    def _without_repeats(self, messages: Sequence[Publication]) -> Iterator[Publication]:
+        for message in messages:
+            if message[0] != EXPIRED:
+                yield message
+            elif (identity := hash(message)) not in self._expired:
+                self._expired[identity] = None
+                if len(self._expired) > EXPIRED_EVENTS_MAX:
+                    self._expired.popitem(last=False)
+                yield REGIONAL, message[1], message[2][8:]
 
     def _chain(self, run: Callable[[Client, list[bytes]], object], client: Client, args: list[bytes]) -> object:
         """Run a subscription command, which may follow an unconfirmed one; see connections/subscriptions.pxd."""

@@ -9,6 +9,7 @@ from everwrite.server.commands.resp.glob import matches
 
 __all__ = [
     "CHANNEL",
+    "EXPIRED",
     "FLUSH",
     "PATTERN",
     "REGIONAL",
@@ -39,6 +40,8 @@ SCRIPT_READ: Final = 7
 SCRIPT_READS: Final = (TRACKING, b"reads")
 # A message for every node, whose payload lists keys that clients have used; see eviction/usage.pxd. It is sent alone.
 USES: Final = 8
+# As REGIONAL, for an `expired` event. Its payload begins with the expiry time, by which a node drops a repetition.
+EXPIRED: Final = 9
 
 TOPIC_BYTES: Final = 200
 

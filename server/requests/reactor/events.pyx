@@ -600,7 +600,7 @@ cdef class Events:
             written.timestamp = 0
         try:
             partitions = {self.replies.leaders.partition_of(key)}
-            events, invalidations = self.listener.expired(slice_bytes(key))
+            events, invalidations = self.listener.expired(slice_bytes(key), head_deadline(&keys.head))
             if events:
                 self._enqueue(events, 0, written.timestamp, level, partitions, False)
             if invalidations:

@@ -103,8 +103,9 @@ class RedisServer:
             return max((trio.current_time() - link.session.heard_at for link in links if link), default=math.inf)
 
         pubsub = PubSub(
-            self.store, self.frontend, config, router, peering.transport.perform, core.other_data_nodes, note, silence
-        )
+            self.store, self.frontend, config, router, peering.transport.perform, core.other_data_nodes, note, silence,
+            lambda: core.replicator.version.current.release >= Release(0, 7),
+        )  # fmt: skip
         add_pubsub(self.control, pubsub)
         self.control.start_diagnostics(pubsub.pushes.send)
         return pubsub

@@ -1,9 +1,12 @@
 """A transaction that a failover commits also delivers its messages, for which Celery's producers wait."""
 
+import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
+import redis
 
 from tests.cluster.failover.test_discarded_writes import at_one
 from tests.cluster.leader_faults import leader_of
@@ -43,22 +46,35 @@ def test_subscribers_get_it_once_although_the_leader_died_before_the_acknowledge
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("size", [3, 4], ids=["whole", "sharded"])
-def test_keys_that_expire_during_an_election_are_announced(tmp_path, size):
+@pytest.mark.parametrize(
+    ("size", "outage"), [(3, 0), (4, 0), (3, 12)], ids=["whole", "sharded", "long election"]
+)  # fmt: skip
+def test_keys_that_expire_around_an_election_are_announced_once(tmp_path, size, outage):
     with ExitStack() as stack:
         region = Region(tmp_path, size, "--notify-keyspace-events=Ex", "--spread=true")
         stack.callback(region.end)
         region.start().wait_leaders()
         leader = leader_of(region, "key:0")
-        client = stack.enter_context(next(node for node in region.nodes if node is not leader).client())
+        listener, other, *_ = (node for node in region.nodes if node is not leader)
+        client = stack.enter_context(listener.client())
         subscriber = stack.enter_context(client.pubsub(ignore_subscribe_messages=True))
         subscriber.subscribe("__keyevent@0__:expired")
-        keys = [b"key:%d" % number for number in range(60)]
+        keys, pipeline = [b"key:%d" % number for number in range(600)], client.pipeline(transaction=False)
         for number, key in enumerate(keys):
-            client.set(key, 1, px=1000 + 50 * number)
+            pipeline.set(key, 1, px=1000 + 5 * number)
+        pipeline.execute()
+        heard = [eventually(lambda: subscriber.get_message(timeout=0.1))["data"] for _ in range(100)]
         leader.end()
-        heard = []
+        if outage:
+            other.background.process.send_signal(signal.SIGSTOP)
+            # A node without a majority disconnects its subscribers once.
+            with suppress(redis.ConnectionError):
+                while True:
+                    heard.append(eventually(lambda: subscriber.get_message(timeout=0.1))["data"])
+            subscriber = stack.enter_context(client.pubsub(ignore_subscribe_messages=True))
+            subscriber.subscribe("__keyevent@0__:expired")
+            time.sleep(outage)
+            other.background.process.send_signal(signal.SIGCONT)
         while len(set(heard)) < len(keys):
             heard.append(eventually(lambda: subscriber.get_message(timeout=0.1))["data"])
-        assert set(heard) == set(keys)
-        assert len(heard) < len(keys) + 10, "only keys from since the last heartbeat may be announced twice"
+        assert sorted(heard) == sorted(keys)
