@@ -1,10 +1,11 @@
 """Writes the same keys on both sides of a short partition, and checks what the merge and a restore leave."""
 
 import json
+from contextlib import suppress
 from functools import partial
 
 from tests.combination.cluster import FIRST_REGION
-from tests.combination.connection import Connection, Refused
+from tests.combination.connection import Connection, Refused, Rejected
 from tests.combination.findings import until
 
 DATABASE = 14  # no lane has it
@@ -33,22 +34,33 @@ def race(run, rng, fault):
         with Connection(cluster.first_up(region), DATABASE, "ONE") as connection:  # at other levels it is ordered
             return connection.call("JSON.MERGE", "profile", "$", patch)
 
+    def is_refused(node):
+        with Connection(node, DATABASE) as connection, suppress(Rejected):
+            return not connection.call("AUTH", "contractor", "leaked")
+        return True
+
+    here("ACL", "SETUSER", "contractor", "reset", "on", ">leaked", "+ping")
+    until(lambda: not any(map(is_refused, cluster.up())), "the user replicates")
     here("PFADD", "visitors", *OLD)
     here("BF.MADD", "mailed", *OLD)
     until(lambda: there("EXISTS", "visitors", "mailed") == 2, "the sketches replicate")
     near, far = ([node for node in cluster.nodes if (node.region == other) == side] for side in (False, True))
     cluster.network.block({pair for a in near for b in far for pair in ((a.name, b.name), (b.name, a.name))})
     here("DEL", "visitors", "mailed")
+    here("ACL", "DELUSER", "contractor")
     here("EW.BCOUNTER", "stock", "MIN", 0, "ADD", 100)
     until(partial(merge, FIRST_REGION, '{"a":1}'), "a patch is merged")
     here("SET", "login", "lost", "EX", 86400)
     there("PFADD", "visitors", *(f"new{number}" for number in range(200)))
     there("BF.ADD", "mailed", "new")
+    there("ACL", "SETUSER", "contractor", "~report:*")
     there("DECRBY", "stock", 3)
     until(partial(merge, other, '{"b":2}'), "a patch is merged")
     there("SET", "login", "won")
     cluster.network.heal(reset=False)
     until(lambda: all(map(check, cluster.regions)), "the races merge")
+    until(lambda: all(map(is_refused, cluster.up())), "the revocation wins")
+    here("ACL", "DELUSER", "contractor")
     listing = "conflicts", "list", "--rule=lww", "--limit=10000", "--output=json"
     lost = until(
         lambda: [

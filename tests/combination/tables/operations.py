@@ -106,6 +106,8 @@ def spare(run, rng, fault):
     run.load.advance()
     if cluster.get(old, "/v1/ring")["sharded"]:
         run.report("a fourth node leaves the region whole", FIRST_REGION, added[0].name)
+    if (mode := (added[0].folder / "data").stat().st_mode) & 0o077:
+        run.report("a new data directory is owner-only", added[0].name, oct(mode))
     cluster.wait_voters()
     _change_ring(cluster, fault, [f"--remove={old.name}"], [old])
     cluster.stop([old])
