@@ -151,7 +151,7 @@ class Node:
         self.causality = Causality(core, redis, messaging, routing, intake.sessions, failover.health.recovering_from)
         assemble_admin(core, redis, routing, regions, failover)  # before discovery, which overrides the role in INFO
         self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
-        self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
+        self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope, self.causality.whole_reads)
         self.search = assemble_search(
             self, core, redis, messaging, routing, regions, failover,
             scattering=self.scattering, sessions=intake.sessions,
@@ -346,7 +346,7 @@ class Node:
             self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
             *self.web.transfers.runners,
             self.core.healer, self.web.scrubber, self.web.repairs, conflicts.lost_overrides, failover.full_disks,
-            failover.witness, self.causality.messages,
+            failover.witness, self.causality.messages, self.causality.whole_reads,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 
@@ -376,7 +376,6 @@ class Node:
             self._raise_failure()
         self.core.clock.check()
         self.core.healer.poll()
-        self.causality.whole_reads.review()
         self.redis.access.review()
         self.store.maintenance.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
         self._peering.sweep_waits()

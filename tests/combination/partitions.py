@@ -1,8 +1,9 @@
 """What clients see around a partition: a resync, messages, the feed's lost changes, a restore; and a flush."""
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import chain
 
 from everwrite.feed.events import unpack
 from tests.combination.cluster import FIRST_REGION
@@ -16,6 +17,8 @@ DATABASE = 14  # no lane has it
 PAIRS = [(f"account:{number}", f"savings:{number}") for number in range(20)]
 KEYS = [key for pair in PAIRS for key in pair]
 PAGES = [f"page:{number}" for number in range(300)]
+# Each transaction also creates a pair of these.
+MARKS = [(f"a:mark:{number}", f"z:mark:{number}") for number in range(len(PAIRS))]
 ADD_UP = "return redis.call('GET', KEYS[1] or ARGV[2]) + redis.call('GET', ARGV[1])"
 
 
@@ -42,36 +45,53 @@ def _totals(connection):
     yield sum(map(int, connection.pipeline(commands)[-1][1:]))
 
 
-def totals_in_a_resync(cluster, region):
-    """The sums of the pairs that `region` shows while it gets transfers by a resync. Each is 200."""
-    here, totals = partial(cluster.command, FIRST_REGION, DATABASE), set()
+@contextmanager
+def resync_of_transfers(cluster, region, page_bytes=5000):
+    """Have `region` get transfers by a slow resync. Yields the function that tells whether a node has all keys."""
+    here, keys = partial(cluster.command, FIRST_REGION, DATABASE), [*KEYS, *PAGES, *chain(*MARKS)]
 
-    def has_transfers():
-        found = []
-        for node in cluster.up(region):
-            with Connection(node, DATABASE) as connection:
-                totals.update(_totals(connection))
-                if connection.call("DBSIZE") >= size:
-                    found = [*map(int, connection.call("MGET", *KEYS))]
-        return found == [70, 130] * len(PAIRS)
+    def has_all(node):
+        with Connection(node, DATABASE, "ONE") as connection:
+            return len(connection.call("KEYS", "?:mark:*")) == 2 * len(MARKS) and connection.call("DBSIZE") >= size
 
     here("MSET", *(word for key in KEYS for word in (key, 100)))
     until(lambda: cluster.command(region, DATABASE, "EXISTS", *KEYS) == len(KEYS), "the accounts replicate")
-    size = cluster.command(region, DATABASE, "DBSIZE") + len(PAGES)
+    size = cluster.command(region, DATABASE, "DBSIZE") + len(keys) - len(KEYS)
     cluster.network.block(links := links_of(cluster, region))
     with Connection(cluster.first_up(FIRST_REGION), DATABASE) as connection:
-        for account, savings in PAIRS:
-            connection.pipeline([("MULTI",), ("DECRBY", account, 30), ("INCRBY", savings, 30), ("EXEC",)])
-        connection.pipeline([("SET", page, os.urandom(5000)) for page in PAGES])
+        for (account, savings), marks in zip(PAIRS, MARKS, strict=True):
+            writes = ("DECRBY", account, 30), ("INCRBY", savings, 30), *(("HSET", mark, "n", 1) for mark in marks)
+            connection.pipeline([("MULTI",), *writes, ("EXEC",)])
+        connection.pipeline([("SET", page, os.urandom(page_bytes)) for page in PAGES])
     for node in cluster.nodes:
         if node.region != region:
             until(partial(cut_log, node), "the log is cut")
     cluster.network.heal(reset=True)
     cluster.network.throttle(links, Speed(0.005, 1_000_000))
-    until(has_transfers, "the transfers arrive")
+    yield has_all
     cluster.network.heal(reset=False)
-    here("DEL", *KEYS, *PAGES)
-    until(lambda: not cluster.command(region, DATABASE, "EXISTS", *KEYS, *PAGES), "the keys go")
+    here("DEL", *keys)
+    until(lambda: not cluster.command(region, DATABASE, "EXISTS", *keys), "the keys go")
+
+
+def totals_in_a_resync(cluster, region):
+    """The sums of the pairs that `region` shows while it gets transfers by a resync. Each is 200."""
+    totals = set()
+
+    def has_transfers():
+        for node in cluster.up(region):
+            with Connection(node, DATABASE, "ONE") as connection:
+                totals.add(sum(map(int, connection.call("MGET", *PAIRS[-1]))))
+            with Connection(node, DATABASE) as connection:
+                totals.update(_totals(connection))
+                initials = [key[:1] for key in connection.call("KEYS", "?:mark:*")]
+                totals.add(200 + initials.count(b"a") - initials.count(b"z"))
+        if not all(map(has_all, cluster.up(region))):
+            return False
+        return [*map(int, cluster.command(region, DATABASE, "MGET", *KEYS))] == [70, 130] * len(PAIRS)
+
+    with resync_of_transfers(cluster, region) as has_all:
+        until(has_transfers, "the transfers arrive")
     return totals
 
 

@@ -337,8 +337,8 @@ cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) n
         reply_error(call.reply, b"ERR the key begins with a prefix that is reserved for the databases 1 to 15")
     elif inner.args == NULL:
         reply_status(call.reply, Status.ERR_MEMORY)
-    elif call.leased and (command.listing or command.sweeps) and not _may_list(call):
-        reply_error(call.reply, b"TRYAGAIN the leader is catching up and may lack keys; nothing was done")
+    elif (command.listing or command.sweeps) and not _may_list(call):
+        reply_error(call.reply, b"TRYAGAIN the node is catching up and may lack keys; nothing was done")
         inner.aborted = True
     elif call.user.size == 0 or call.authorize == NULL or call.authorize(call.policy, command, &inner):
         run_command(store, command, &inner)

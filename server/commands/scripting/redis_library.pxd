@@ -2,7 +2,7 @@
 
 from cpython.ref cimport PyObject
 
-from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.server.commands.resp.dispatch cimport Call, Command
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.server.commands.scripting.lua cimport State
 from everwrite.util.coding cimport Buffer, Slice
@@ -40,8 +40,8 @@ cdef class KeyScope:
 
     # Whether the running command may use any key.
     cdef bint is_open(self) noexcept nogil
-    # The error if it may not use this stored key, else NULL.
-    cdef const char* refusal(self, Slice key, bint writes) noexcept nogil
+    # The error if one of its commands may not use this stored key, else NULL.
+    cdef const char* refusal(self, Slice key, const Command* command, const Slice* args, size_t count) noexcept nogil
     # It is about to list, count or delete all keys of the database with this id, or of ALL_DATABASES.
     cdef void use_all(self, int database) noexcept nogil
     # It has read or changed a stored key. This may make the run stale.

@@ -54,7 +54,7 @@ cdef class KeyScope:
     cdef bint is_open(self) noexcept nogil:
         return True
 
-    cdef const char* refusal(self, Slice key, bint writes) noexcept nogil:
+    cdef const char* refusal(self, Slice key, const Command* command, const Slice* args, size_t count) noexcept nogil:
         return NULL
 
     cdef void use_all(self, int database) noexcept nogil:
@@ -126,7 +126,8 @@ cdef const char* _collect_arguments(State* L, Session* session) noexcept nogil:
 
 
 cdef void _check_keys(State* L, Session* session, const Command* command, size_t count) noexcept nogil:
-    cdef KeyWalk walk = keys_begin(command, <Slice*>session.arguments.data, count)
+    cdef const Slice* args = <Slice*>session.arguments.data
+    cdef KeyWalk walk = keys_begin(command, args, count)
     cdef const char* error
     cdef Slice name
     cdef bint leaves
@@ -139,7 +140,7 @@ cdef void _check_keys(State* L, Session* session, const Command* command, size_t
         session.key.size = 0
         if put_stored_key(&session.key, session.call.databases, session.call.database, walk.key):
             abort_script(L, Abort.ABORT_MEMORY)
-        error = (<KeyScope>session.scope).refusal(buffer_slice(&session.key), command.family == FAMILY_WRITE)
+        error = (<KeyScope>session.scope).refusal(buffer_slice(&session.key), command, args, count)
         if error != NULL:
             refuse_script(L, _text(error))
 

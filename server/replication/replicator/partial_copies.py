@@ -54,12 +54,12 @@ class PartialCopies:
         self._gap_seconds = 2 * settings.anti_entropy_interval
         self._resyncs: dict[Receiver, _Resync] = {}
         self._gaps: dict[int, _Gap] = {}  # by origin
-        self.watchers: list[Callable[[], None]] = []  # see `announce`
+        self.watchers: list[Callable[[Mapping[int, int] | None], None]] = []  # see `announce`
 
-    def announce(self) -> None:
-        """Tell the `watchers` that states are being joined ahead of their log."""
+    def announce(self, positions: Mapping[int, int] | None = None) -> None:
+        """Tell the `watchers` that states are joined ahead of these positions; None: a resync's, which are unknown."""
         for watcher in self.watchers:
-            watcher()
+            watcher(positions)
 
     def note_message(self, now: float, link: Receiver, message: Message) -> None:
         """Look at a message before its link takes it."""
@@ -87,7 +87,7 @@ class PartialCopies:
             if (gap := self._gaps.get(origin)) is None or gap.timestamp <= position:
                 gap = self._gaps[origin] = _Gap(timestamp, now + GRACE_SECONDS, now)
             gap.timestamp, gap.expires_at = max(gap.timestamp, timestamp), now + self._gap_seconds
-            self.announce()
+            self.announce({origin: timestamp})
 
     def link_lost(self, now: float, link: Receiver) -> None:
         """An unfinished resync counts until this node has the sender's updates, by whichever link."""

@@ -59,6 +59,8 @@ cdef class Admission:
     cdef Cursors cursors                # of this store's scans
     cdef KeyGate gate                   # None: there are no residency rules
     cdef bint loading, loading_holds    # see `ClientControl.set_loading`
+    cdef bint partial                   # as in `QuorumReads`
+    cdef bint was_partial               # so clients may have the cursors of scans that run in another region
     cdef const char* error
     cdef uint64_t overdue               # commands that were refused because their clients no longer wait for them
 
@@ -100,6 +102,7 @@ cdef class Admission:
     ) noexcept nogil
     cdef bint _is_late_write(self, const Connection* c, const Command* command) noexcept nogil
     cdef bint _needs_steps(self, const Connection* c, const Command* command) noexcept nogil
+    cdef bint _may_list_elsewhere(self, const Connection* c, const Command* command) noexcept nogil
     cdef int _place(self, const Connection* c, const Command* command, int level) noexcept nogil
     cdef bint _is_listing(self, const Connection* c, const Command* command) noexcept nogil
     cdef bint _leads_all(self) noexcept nogil

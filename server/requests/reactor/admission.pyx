@@ -29,6 +29,7 @@ from everwrite.server.requests.routing.key_admission cimport (
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.peer_replies cimport TOO_LATE
+from everwrite.server.requests.routing.quorums cimport LEVEL_ONE
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EXEC, Transactions
 from everwrite.util.coding cimport Slice, buffer_slice
@@ -193,6 +194,8 @@ cdef class Admission:
             return ADMIT_DEFER
         if c.pending.awaits > AWAITS_ATTEMPT:
             return ADMIT_FORWARD
+        if self.was_partial and self._may_list_elsewhere(c, command):
+            return ADMIT_DEFER
         return ADMIT_RUN if self.quorums.alone else self._place(c, command, level)
 
     cdef int refuse_loading(self, const Connection* c, int level) noexcept nogil:
@@ -228,6 +231,14 @@ cdef class Admission:
             return True
         self.round.lock()
         return keys_in(self.round.store.keyspace, database) > UNSWEPT_KEYS_MAX
+
+    cdef bint _may_list_elsewhere(self, const Connection* c, const Command* command) noexcept nogil:
+        """Whether another region may have to run a client's listing; see `FreshListings.list_elsewhere`."""
+        if command == NULL or is_bound(c) or self.quorums.sharded or not arity_fits(command, c.parser.count):
+            return False
+        if self.partial and (command.listing or command.run == run_keys):
+            return self.levels.level_of(c, command, &c.parser) != LEVEL_ONE or self._scans_from_elsewhere(c, command)
+        return self._scans_from_elsewhere(c, command)
 
     cdef int _place(self, const Connection* c, const Command* command, int level) noexcept nogil:
         """The verdict in a region of several nodes."""
@@ -270,7 +281,7 @@ cdef class Admission:
         """Whether a client's command is a SCAN with a cursor that this store has not issued."""
         cdef int64_t cursor = 0
         cdef Slice last
-        if command == NULL or command.run != run_scan or c.batch.token or c.parser.count < 2:
+        if command == NULL or command.run != run_scan or is_bound(c) or c.parser.count < 2:
             return False
         if not parse_integer(c.parser.args[1], &cursor):
             return False

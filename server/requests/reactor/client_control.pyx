@@ -10,6 +10,7 @@ from everwrite.server.requests.connections.tls cimport tls_in_handshake
 from everwrite.server.requests.reactor.executor cimport Executor
 from everwrite.server.requests.reactor.tick_schedule cimport TickSchedule
 from everwrite.server.requests.routing.blocking cimport Waiter
+from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
 
 
 @cython.final
@@ -91,6 +92,16 @@ cdef class ClientControl:
         """While `loading`, no command runs on this store. With `holds`, clients and forwarding nodes wait."""
         self.executor.admission.loading, self.executor.admission.loading_holds = loading, holds
         self.pause_clients(holds, holds, "loading")
+
+    def set_partial(self, bint partial, bint shown_ahead, bint any_ahead):
+        """Say which commands have to ask for whole transactions; see `QuorumReads`."""
+        cdef QuorumReads reads = self.executor.reads
+        if partial != reads.partial:
+            reads.ask_anew()
+            self.connections.wake_up()
+        reads.partial, reads.shown_ahead, reads.any_ahead = partial, shown_ahead, any_ahead
+        self.executor.admission.partial = partial
+        self.executor.admission.was_partial |= partial
 
     def unblock(self, uint64_t client_id, *, bint error=False):
         """End a client's blocking command as if it had timed out, or with an error. False: it is not blocked."""

@@ -333,7 +333,7 @@ cdef class Executor:
                 self.blocking.begin(c, text)
             verdict = self.admission.decide(c, command, level)
         runs = verdict == ADMIT_RUN or (verdict == ADMIT_ROUTE and not self._detours(c, command, rest))
-        if runs and (level or (self.reads.partial and self.quorums.alone and is_data_command(command, &c.parser))):
+        if runs and (level or (self.reads.checks(0) and is_data_command(command, &c.parser))):
             current = level == 0 or (self.leaders.governs(level, c.batch.flags) and level < LEVEL_ALL and not (
                 c.batch.flags & FLAG_ASK or (verdict == ADMIT_ROUTE and self.forwarder.routes.catching_up)
             ))

@@ -98,6 +98,7 @@ cdef class QuorumReads:
     cdef bint needs_quorum[LEVELS]
     cdef bint partial                   # keys may be ahead of their logs
     cdef bint shown_ahead               # a command has seen such a key, so any other key may be behind that one
+    cdef bint any_ahead                 # some key may show part of a transaction, and so may a listing
     cdef uint64_t newest_question
     cdef uint64_t restarts              # counts `ask_anew`, after which earlier answers are void
     cdef uint64_t questions_sent
@@ -108,6 +109,11 @@ cdef class QuorumReads:
     # Let the replicas be asked for the keys of the commands from the start of `data` on, as far as they have the first
     # one's level; the store is locked. An Asked. `current`: the first one needs no quorum.
     cdef int ask(self, Connection* c, int level, bint current, const uint8_t* data, size_t size) noexcept nogil
+
+    cdef inline bint checks(self, int level) noexcept nogil:
+        """Whether commands at this level have to ask for whole transactions."""
+        return self.partial and (level or self.quorums.alone or not self.quorums.sharded)
+
     # Whether a stored key may show part of a transaction at this level; the store is locked.
     cdef bint may_be_partial(self, int level, Slice key) noexcept nogil
     # Let the replicas be asked for more keys of the command that has just been tried; it then runs again.

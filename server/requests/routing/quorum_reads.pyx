@@ -110,7 +110,7 @@ cdef class QuorumReads:
 
     cdef bint may_be_partial(self, int level, Slice key) noexcept nogil:
         cdef Dot dot
-        if not (self.partial and (level or self.quorums.alone)) or key.size > KEY_BYTES_MAX:
+        if not self.checks(level) or key.size > KEY_BYTES_MAX:
             return False
         if self.shown_ahead:
             return True
@@ -151,7 +151,7 @@ cdef class QuorumReads:
             command = stored_command(&self.scout, carries_contexts(c), key_database(c), self.levels.databases)
             if not is_data_command(command, &self.scout):
                 break
-            if level and self.levels.shared_level(c, command, &self.scout) != level:
+            if self.quorums.members > 1 and self.levels.shared_level(c, command, &self.scout) != level:
                 break
             mark = question.size
             dividers_mark = dividers.size

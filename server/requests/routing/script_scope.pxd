@@ -3,7 +3,7 @@
 A leader that is catching up reads a command's declared keys from a quorum first. It learns the others by running the
 script: that run is rolled back, the keys are fetched, and the command starts again until it uses no unfetched key.
 Keys that may show part of a transaction are fetched in the same way. Two other runs are rolled back, and then wait:
-one that writes a key of another home for ordered commands, and one that lists keys at a leader that is catching up.
+one that writes a key of another home for ordered commands, and one that lists keys at a node that is catching up.
 """
 
 cimport cython
@@ -52,7 +52,7 @@ cdef class ScriptScope(KeyScope):
     cdef bint fetch(self, Connection* c, int level) noexcept with gil
 
     cdef bint _allows_all(self) noexcept nogil
-    cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil
+    cdef int _use(self, Slice key, bint writes, bint chosen, bint is_plain) noexcept nogil
     cdef void _trace(self, const Slice* key, bint writes, int database) noexcept with gil
     cdef void _note_use(self, Slice key) noexcept with gil
     cdef bint _may_try(self) noexcept with gil

@@ -4,7 +4,9 @@ cimport cython
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.replica.repair.read_repair cimport put_dependencies
-from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.dispatch cimport (
+    FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next,
+)
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport BATCH_NOT_SERVED, Connection, monotonic_ns
 from everwrite.server.requests.connections.virtual_connections cimport return_batch
@@ -25,7 +27,7 @@ from dataclasses import dataclass
 from everwrite.server.commands.resp.arguments import CommandError
 
 cdef enum:
-    # In a resync. Names that come from the clock or from a busy counter differ in every run, so the trials must end.
+    # For plain writes in a resync, which must go on although a name from the clock or a counter differs in every run.
     PARTIAL_TRIALS_MAX = 3
 
 cdef const char* OTHER_SET = (
@@ -80,12 +82,14 @@ cdef class ScriptScope(KeyScope):
             or (self.frame.call.leased and self.leaders.least_role < ROLE_LEADER)
         )
 
-    cdef const char* refusal(self, Slice key, bint writes) noexcept nogil:
+    cdef const char* refusal(self, Slice key, const Command* command, const Slice* args, size_t count) noexcept nogil:
         cdef int verdict
+        cdef bint is_plain, writes = command.family == FAMILY_WRITE
         self.spread.note(key)
         if key.size > KEY_BYTES_MAX or self._allows_all():
             return NULL     # the command refuses a key that is too long
-        verdict = self._use(key, writes, True)
+        is_plain = writes and arity_fits(command, count) and not self.levels.classes.is_ordered(command, args, count)
+        verdict = self._use(key, writes, True, is_plain)
         if verdict == KEYS_CROSS_SETS:
             return OTHER_SET
         if verdict == KEYS_AWAY:
@@ -96,15 +100,16 @@ cdef class ScriptScope(KeyScope):
             return MOVING
         return NULL
 
-    cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil:
+    cdef int _use(self, Slice key, bint writes, bint chosen, bint is_plain) noexcept nogil:
         """The KeyVerdict on an undeclared key. One that is admitted may make the run stale."""
         cdef KeyUse use
         use.call, use.key, use.writes, use.chosen = &self.frame.call, key, writes, chosen
         cdef int verdict = self.admission.judge(self.connection, self.frame.call.command, &use)
         if self.connection.batch.traced and (verdict == KEYS_ADMITTED or verdict == KEYS_UNFETCHED):
             self._trace(&key, writes, 0)
-        if verdict == KEYS_ADMITTED and self.reads.may_be_partial(use.call.level, key) and self._may_try():
-            verdict = KEYS_UNFETCHED
+        if verdict == KEYS_ADMITTED and self.reads.may_be_partial(use.call.level, key):
+            if not is_plain or self._may_try():
+                verdict = KEYS_UNFETCHED
         if verdict == KEYS_UNFETCHED:
             self._note_use(key)
         elif verdict == KEYS_CROSS_ORDERS:
@@ -139,7 +144,7 @@ cdef class ScriptScope(KeyScope):
         cdef Slice name = bytes_slice(key)
         if name.size > KEY_BYTES_MAX:
             return True
-        verdict = self._use(name, writes, False)
+        verdict = self._use(name, writes, False, False)
         if verdict == KEYS_AWAY:
             raise CommandError("CROSSSLOT the target key's home is another region, or is changing; nothing was done")
         self.note_session(name, False)
@@ -147,9 +152,10 @@ cdef class ScriptScope(KeyScope):
 
     def use_listing(self):
         """See `Frontend.use_listing`."""
-        if self.leaders.catching_up:
+        if (self.frame.call.leased and self.leaders.catching_up) or self.reads.any_ahead:
             self.stale = self.waits = True
-        return not self.leaders.catching_up
+            return False
+        return True
 
     cdef void _note_use(self, Slice key) noexcept with gil:
         """Make the run stale unless the key was fetched. It goes on, to find further keys."""

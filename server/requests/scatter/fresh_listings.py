@@ -2,12 +2,13 @@
 
 That is their leader under a valid lease, or a follower that has applied the leader's positions (Raft's ReadIndex).
 Later pages of a cursor need no check: a scan only promises the keys that exist from its start to its end.
+While a resync may show part of a transaction, another region lists, once it has this one's writes.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
@@ -24,6 +25,7 @@ from everwrite.server.replication.protocol.wire.messages import Mask, Vector
 from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
 from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS, LISTING
 from everwrite.server.requests.rpc.remote import request_in
+from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers
 from everwrite.server.requests.scatter.missed_keys import MissedKeys, MissedRequest
 
 if TYPE_CHECKING:
@@ -39,6 +41,10 @@ __all__ = ["NO_LEADER", "FreshListings"]
 NO_LEADER: Final = (
     b"-UNAVAILABLE no leader has confirmed that this listing would be current; try again (required 1, alive 0)\r\n"
 )
+PARTIAL: Final = (
+    b"-LOADING this region is getting another one's transactions key by key, and no region can list in its place; "
+    b"try again, or ask for the level ONE\r\n"
+)
 POLL_SECONDS: Final = 0.01
 # How long a follower waits for the leader's positions. It then asks again, since the leader may have changed.
 POSITIONS_SECONDS: Final = 0.75
@@ -53,6 +59,8 @@ class _Run(msgspec.Struct, array_like=True, frozen=True, tag=1):
     command: bytes
     protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
     flags: int
+    database: int = 0
+    after: Vector | None = None  # from another region: its positions
 
 
 class _Positions(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -66,7 +74,11 @@ _VECTOR: Final[msgspec.msgpack.Decoder[Vector]] = msgspec.msgpack.Decoder(Vector
 
 
 class FreshListings:
-    """Runs listings. `quorum_positions()` gives a majority's log positions, or None if too few nodes answer."""
+    """Runs listings. `quorum_positions()` gives a majority's log positions, or None if too few nodes answer.
+
+    `stand_ins(database)` gives the nodes of other regions that list the same keys; None if no resync brings those.
+    `is_checking` and `settle_all` are those of `WholeReads`.
+    """
 
     def __init__(
         self,
@@ -78,10 +90,14 @@ class FreshListings:
         arrivals: Arrivals,
         applied: Callable[[], Mapping[int, int]],
         quorum_positions: Callable[[], Awaitable[Mapping[int, int] | None]],
+        is_checking: Callable[[], bool],
+        settle_all: Callable[[float], Awaitable[bool]],
+        stand_ins: Callable[[int], Sequence[str] | None],
     ) -> None:
         self._leases, self._coordination, self._remote = leases, coordination, remote
         self._missed, self._arrivals, self._quorum_positions = missed, arrivals, quorum_positions
-        self._applied = applied
+        self._applied, self._stand_ins = applied, stand_ins
+        self._is_checking, self._settle_all = is_checking, settle_all
 
     def call(
         self,
@@ -99,10 +115,12 @@ class FreshListings:
         `fresh`: a bitmap of the partitions that it has to lead; it answers UNSERVED for those with another leader.
         """
         text, flags = request_in(database, words)
-        if fresh is None:
+        is_far = "/" in node  # where a scan goes on that `list_elsewhere` has begun
+        if fresh is None and not is_far:
             self._remote.call(node, COMMANDS, text, seconds, done, protocol=protocol, flags=flags)
         else:
-            self._remote.call(node, LISTING, msgspec.msgpack.encode(_Run(fresh, text, protocol, flags)), seconds, done)
+            request = _Run(fresh or b"", text, protocol, flags, database, {} if is_far else None)
+            self._remote.call(node, LISTING, msgspec.msgpack.encode(request), seconds, done)
 
     async def gather(
         self, command: Callable[[bytes], list[bytes]], seconds: float, *, at_leaders: bool, database: int = 0
@@ -111,6 +129,8 @@ class FreshListings:
 
         `command(bitmap)` gives the listing of some partitions; the bitmap is empty if one node lists all.
         """
+        if at_leaders and (relayed := await self.list_elsewhere(command(b""), seconds, database, 3)):
+            return [relayed[1]]
         coordination, count = self._coordination, self._coordination.partitions
         send, receive = trio.open_memory_channel[tuple[str, "Outcome"]](math.inf)
         replies, failed, left = [], set[str](), set(range(count))
@@ -141,6 +161,36 @@ class FreshListings:
                     replies.append(outcome.data)
                     left -= shares[node]
         return replies
+
+    async def list_elsewhere(
+        self, words: list[bytes], seconds: float, database: int, protocol: int
+    ) -> tuple[str, bytes] | None:
+        """The node of another region that has run a listing, and its reply; or no node, and an error.
+
+        None: this region shows whole transactions, and lists itself.
+        """
+        if not self._is_checking() or (nodes := self._stand_ins(database)) is None:
+            return None
+        text, flags = request_in(database, words)
+        with trio.move_on_after(seconds * WAITING_PART):
+            pause = POLL_SECONDS
+            while not await self._settle_all(pause):
+                if nodes and await self.catch_up():
+                    payload = msgspec.msgpack.encode(_Run(b"", text, protocol, flags, database, dict(self._applied())))
+                    request = Request(self._remote.ask, LISTING, payload, bytes, seconds)
+                    if answers := (await call_peers(request, InTurn(lambda: nodes))).answers:
+                        return answers.popitem()
+                pause = CATCH_UP_SECONDS
+            return None
+        return "", PARTIAL
+
+    async def _await_standing_in(self, database: int, after: Mapping[int, int]) -> None:
+        """Raise `Unavailable` unless this node soon has whole transactions, and the writes of the region that asks."""
+        with trio.move_on_after(POSITIONS_SECONDS):
+            await self._arrivals.reach_writes(after)
+            if await self.catch_up() and await self._settle_all(POLL_SECONDS) and self._stand_ins(database):
+                return
+        raise Unavailable("this node cannot list for another region", required=1, alive=0)
 
     async def catch_up(self) -> bool:
         """Wait until this node, which holds every key, has all acknowledged writes. False: the leader has to list.
@@ -186,6 +236,8 @@ class FreshListings:
                 return b""
             fetched = self._missed.known if self._leases.shown.catching_up else {}
             return msgspec.msgpack.encode(merge(self._leases.known(), fetched))
+        if request.after is not None:
+            await self._await_standing_in(request.database, request.after)
         with trio.move_on_after(seconds * WAITING_PART) as waiting:
             others = await self._led_elsewhere(decode_mask(request.partitions))
         if waiting.cancelled_caught:
@@ -195,6 +247,9 @@ class FreshListings:
             bitmap = others.to_bytes(len(request.partitions), "little")
             return b"-UNSERVED this node does not lead the partitions %s\r\n" % bitmap.hex().encode()
         partitions, flags = decode_mask(request.partitions), request.flags & CONTEXT
+        may_be_partial = self._is_checking() and self._stand_ins(request.database) is not None
+        if may_be_partial and request.after is None and not await self._settle_all(seconds / 2):
+            return PARTIAL
         reply = await self.list_here(request.command, request.protocol, seconds, flags, partitions)
         return NO_LEADER if reply is None else reply
 
@@ -220,7 +275,7 @@ class FreshListings:
     @property
     def leads_all(self) -> bool:
         """Whether this node may list every partition at once."""
-        return self._leads(self._all)
+        return self._leads(self._all) and not self._is_checking()
 
     async def _led_elsewhere(self, partitions: int) -> int:
         """Wait until this node may list all of `partitions` (returns 0), or other nodes lead some (returns those)."""

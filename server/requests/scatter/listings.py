@@ -25,7 +25,10 @@ __all__ = ["Listings"]
 
 
 class Listings:
-    """Answers clients by `reply`. If this node is behind or rolls back, `at_leaders` takes the command over."""
+    """Answers clients by `reply`. If this node is behind or rolls back, `at_leaders` takes the command over.
+
+    `relayed(node, args, reply)` gives the reply to a command that a node of another region has run.
+    """
 
     def __init__(
         self,
@@ -36,11 +39,12 @@ class Listings:
         sharded: Callable[[], bool],
         scope: Callable[[Client], frozenset[int] | None],
         at_leaders: Callable[[Client, list[bytes]], object],
+        relayed: Callable[[str, list[bytes], bytes], bytes],
         timeout_seconds: float,
     ) -> None:
         self._fresh, self._reply, self._timeout_seconds = fresh, reply, timeout_seconds
         self._counts, self._sharded, self._at_leaders = counts, sharded, at_leaders
-        self._scope = scope
+        self._scope, self._relayed = scope, relayed
         self._send, self._receive = trio.open_memory_channel[tuple["Client", list[bytes], bytes]](float("inf"))
 
     def __call__(self, client: Client, args: list[bytes]) -> None:
@@ -60,7 +64,11 @@ class Listings:
             await self._count(client, args)
             return
         number, protocol, seconds = client.id, client.protocol, client.take_patience(self._timeout_seconds)
-        text, flags = request_in(client.database, args)
+        database = client.database
+        if elsewhere := await self._fresh.list_elsewhere(args, seconds, database, protocol):
+            self._reply(number, self._relayed(elsewhere[0], args, elsewhere[1]))
+            return
+        text, flags = request_in(database, args)
         began, reply = trio.current_time(), None
         while reply is None:
             with trio.move_on_after(seconds) as waiting:

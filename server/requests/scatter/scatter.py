@@ -104,7 +104,7 @@ class Scatter:
         if counts is not None:
             self.list_here = Listings(
                 listings, frontend.reply, counts=counts, scope=scope, sharded=lambda: frontend.quorums.sharded,
-                at_leaders=self.list_at_leaders, timeout_seconds=timeout_seconds,
+                at_leaders=self.list_at_leaders, relayed=self._relayed, timeout_seconds=timeout_seconds,
             )  # fmt: skip
         remote.servers[WAIT] = self.wait
         self._commands: dict[bytes, Callable[[Client, list[bytes]], object]] = {
@@ -407,6 +407,14 @@ class Scatter:
         for node, share in shares.items():
             later.setdefault(node, set()).update(share)
         return tuple((node, self._bitmap(frozenset(share))) for node, share in later.items())
+
+    def _relayed(self, node: str, args: list[bytes], reply: bytes) -> bytes:
+        """A scan that another region's node has begun goes on there, under a cursor of this node."""
+        if args[0].lower() != b"scan" or not reply.startswith(b"*") or b"KEYED" in args[2::2]:
+            return reply
+        cursor, keys = _scanned(reply)
+        rest = Scan(((node, self._bitmap(frozenset(range(self._coordination.partitions)))),), cursor)
+        return reply if cursor == b"0" else self._listed(0, rest, keys)
 
     def _listed(self, previous: int, rest: Scan, keys: bytes) -> bytes:
         number = self._cursors.add(rest, previous) if rest.nodes else 0

@@ -23,7 +23,7 @@ from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.requests.quorum.repair_waits import read_repaired
 from everwrite.server.requests.rpc.region_calls import StatesReply
-from everwrite.server.requests.rpc.rpc import InTurn, NextCalls, Replies, Request, call_peers
+from everwrite.server.requests.rpc.rpc import InTurn, NextCalls, Replies, Request, call_peers, everybody
 from everwrite.util.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -163,6 +163,19 @@ class Fetches:
                 self._store.join_states(reply.states)
                 return reply
         return None
+
+    async def poll_regions(self, seconds: float) -> list[tuple[str, StatesReply]]:
+        """The positions of each node in another region that answers, with its region."""
+        regions = {node: region for region, nodes in self._regions().items() for node in nodes}
+        payload = msgspec.msgpack.encode(_Asked([], {}, b""))
+        request = Request(self._remote.ask, FETCH, payload, StatesReply.decode, seconds)
+        replies = await call_peers(request, everybody(regions))
+        return [(regions[node], reply) for node, reply in replies.answers.items()]
+
+    def has_source(self, keys: Sequence[bytes], positions: Mapping[int, int]) -> bool:
+        """Whether another region may store these keys, or a neighbour with some of these positions does."""
+        near = self._coordination.coordinators_of(keys[0])
+        return bool(self.regions_of(keys)) or any(node in near for node in self._holders(positions))
 
     def regions_of(self, keys: Sequence[bytes]) -> dict[str, Sequence[str]]:
         """The other regions that may store all of these keys, with their reachable nodes."""

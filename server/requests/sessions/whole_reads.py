@@ -1,13 +1,15 @@
 """Keeps commands from seeing part of a transaction, while a resync brings keys one by one.
 
-As long as no command has used a key that is ahead of the logs, all see the state from before the resync. After that
-the node is like one causal session: each command first gets its keys from a node that has those logs, and then runs
-here, so that it also sees this region's writes. The commands of a tick wait together, as for a quorum read.
+The node is then like one causal session, whose token is how far the other region's transactions go. A command gets its
+keys from a node that has those logs, and then runs here, so that it also sees this region's writes. The commands of a
+tick wait together, as for a quorum read. A listing names no keys, so it needs the logs themselves.
+
+Every node polls the other region for that token, so a new leader covers what its predecessor has shown.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -30,12 +32,15 @@ __all__ = ["WholeReads"]
 
 # Longer than a neighbour's health report of its resync takes to arrive.
 REVIEW_SECONDS: Final = 5.0
+POLL_SECONDS: Final = 0.5
 # Of a request's time. The region stays available if the other one stops answering.
 WAITED_PART: Final = 0.5
+# Giving up affects all commands, so one that is about to time out must not cause that.
+WAITED_SECONDS_MIN: Final = 1.0
 
 
 class WholeReads:
-    """`is_partial()`: whether a node of this region reports a partial copy; see `PartialCopies`."""
+    """`partial_copies()`: the regions of which a node of this one reports a partial copy; see `PartialCopies`."""
 
     def __init__(
         self,
@@ -44,44 +49,81 @@ class WholeReads:
         questions: Questions,
         arrivals: Arrivals,
         sessions: Sessions,
-        is_partial: Callable[[], object],
+        partial_copies: Callable[[], Collection[str]],
     ) -> None:
         self._store, self._frontend = store, frontend
         self._settlers = questions.settlers  # empty unless keys may be ahead
-        self._arrivals, self._sessions, self._is_partial = arrivals, sessions, is_partial
-        self._shown: dict[int, int] = {}  # covers every key that a command has seen ahead of its log
+        self._arrivals, self._sessions, self._partial_copies = arrivals, sessions, partial_copies
+        self._shown: dict[int, int] = {}  # covers every key that a command may have seen ahead of its log
+        self._ahead: dict[int, int] = {}  # covers the transactions in all such keys, if a reachable node has them
         self._plain: dict[int, int] = {}  # the missing part of each log has no transaction up to here
         self._waived: dict[int, int] = {}  # no node has supplied these since the last review
-        self._joined = False  # states were joined ahead of their log since the last review
-        self._review_at = 0.0
+        self._joined = trio.Event()  # states were joined ahead of their log since the last review
+        self._resyncing = False  # a resync has brought states since the last poll
+        self._polled = False  # `_ahead` has been polled since the checks began
 
-    def begin(self) -> None:
-        """States are being joined ahead of their log. No command may run between that and this call."""
-        self._joined, self._settlers[:] = True, [self.settle]
+    def is_checking(self) -> bool:
+        """Whether keys may be ahead of their logs."""
+        return bool(self._settlers)
+
+    def begin(self, positions: Mapping[int, int] | None) -> None:
+        """States with these transactions (None: of a resync) are being joined. No command may run before this call."""
+        self._settlers[:], self._ahead = [self.settle], merge(self._ahead, positions or {})
+        self._resyncing |= positions is None
+        self._joined.set()
         self._tell_frontend()
 
-    def review(self) -> None:
-        """End the checks once the logs have caught up. Call it periodically."""
-        if not self._settlers or trio.current_time() < self._review_at:
-            return
-        if not (self._joined or self._is_partial()):
-            self._shown, self._plain, self._settlers[:] = {}, {}, []
-        self._joined, self._waived, self._review_at = False, {}, trio.current_time() + REVIEW_SECONDS
+    async def run(self) -> None:
+        """Poll while keys may be ahead, and end the checks once the logs have caught up. Runs until cancelled."""
+        while True:
+            await self._joined.wait()
+            while self._joined.is_set() or self._partial_copies():
+                self._joined, self._waived = trio.Event(), {}
+                for _ in range(round(REVIEW_SECONDS / POLL_SECONDS)):
+                    await trio.sleep(POLL_SECONDS)
+                    await self._poll()
+            self._shown, self._ahead, self._plain, self._settlers[:], self._polled = {}, {}, {}, [], False
+            self._tell_frontend()
+
+    async def settle_all(self, seconds: float) -> bool:
+        """Whether all keys show whole transactions, after waiting at most so long for the logs."""
+        if self.is_checking() and not self._lacking(self._ahead):
+            await self._poll()
+        with trio.move_on_after(seconds):
+            while lacking := self._lacking(self._ahead):
+                await self._arrivals.reach_writes(lacking)
+        return not self._lacking(self._ahead)
+
+    async def _poll(self) -> None:
+        regions, resyncing = self._partial_copies(), self._resyncing
+        if regions or resyncing or self._lacking(self._ahead):
+            replies = await self._sessions.fetches.poll_regions(2 * POLL_SECONDS)
+            # The first report of a resync may still be on its way.
+            sources = (each for region, each in replies if region in regions or (resyncing and not regions))
+            wanted = self._sessions.merged(*(each.applied for each in sources))
+            for _, reply in replies:
+                wanted |= {origin: at for origin, at in reply.last_transactions.items() if origin in wanted}
+            offered = merge(*(each.applied for _, each in replies))
+            self._ahead = merge(wanted, {o: at for o, at in self._ahead.items() if at <= offered.get(o, 0)})
+            self._shown, self._polled = merge(self._shown, wanted), True
+            self._resyncing &= not resyncing
         self._tell_frontend()
 
     async def settle(self, keys: Sequence[bytes], deadline: float) -> None:
         """Return when the keys show whole transactions, which lasts until the next await."""
         now, keys = trio.current_time(), [*dict.fromkeys(keys)]
+        until = now + max((deadline - now) * WAITED_PART, WAITED_SECONDS_MIN)
         # What other commands see from now on is concurrent with these.
         wanted, whole = self._shown, dict[int, int]()
         with suppress(EverwriteError):  # the commands report the store's errors
             while lack := lack_of(whole, self._lacking(wanted := merge(wanted, self._positions_of(keys)))):
                 positions = {lack.origin: lack.wanted}
-                fetched = await self._obtain(keys, positions, now + (deadline - now) * WAITED_PART)
+                fetched = await self._obtain(keys, positions, until)
                 if fetched is None:
                     self._waived = merge(self._waived, positions)
                 whole = merge(whole, fetched or {}, positions)
         self._shown = self._lacking(merge(self._shown, wanted), waived=False)
+        self._ahead = merge(self._ahead, self._lacking(self._shown))
         self._tell_frontend()
 
     def _positions_of(self, keys: Sequence[bytes]) -> dict[int, int]:
@@ -94,13 +136,14 @@ class WholeReads:
         return {origin: at for origin, at in missing.items() if at > known.get(origin, 0)}
 
     def _tell_frontend(self) -> None:
-        self._frontend.set_partial(bool(self._settlers), bool(self._lacking(self._shown)))
+        any_ahead = (self._resyncing and not self._polled) or bool(self._lacking(self._ahead))
+        self._frontend.client_control.set_partial(self.is_checking(), bool(self._lacking(self._shown)), any_ahead)
 
     async def _obtain(self, keys: Sequence[bytes], positions: dict[int, int], until: float) -> dict[int, int] | None:
         """Bring the keys to these positions. Returns others that they have reached too; None if that has failed."""
-        regions_of = self._sessions.fetches.regions_of
-        if not (groups := [*filter(regions_of, self._sessions.groups_of(keys))]):
-            return {} if regions_of(()) else None  # residency rules keep these keys here, or no region is reachable
+        sources = self._sessions.fetches
+        if not (groups := [each for each in self._sessions.groups_of(keys) if sources.has_source(each, positions)]):
+            return {} if sources.regions_of(()) else None  # residency keeps the keys here, or no region is reachable
         fetched: list[dict[int, int]] = []
         logged = False
 
@@ -111,8 +154,8 @@ class WholeReads:
             nursery.cancel_scope.cancel()
 
         async def fetch(group: list[bytes]) -> None:
-            if (reply := await self._sessions.fetches.fetch_ahead(group, positions, until)) is not None:
-                self.begin()
+            if (reply := await sources.fetch_ahead(group, positions, until)) is not None:
+                self.begin({})
                 fetched.append(reply.applied)
                 for origin, timestamp in reply.last_transactions.items():
                     if timestamp <= self._store.applied.get(origin, 0):

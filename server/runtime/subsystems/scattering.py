@@ -14,6 +14,7 @@ from everwrite.server.requests.scatter.key_pages import KeyPages
 from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
 from everwrite.server.requests.scatter.scatter import Scatter
 from everwrite.server.requests.scatter.sweeps import Sweeps
+from everwrite.server.requests.sessions.whole_reads import WholeReads
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
@@ -35,10 +36,23 @@ class Scattering:
         routing: Routing,
         multi_node: MultiNode,
         scope: Callable[[Client], frozenset[int] | None],
+        whole_reads: WholeReads,
     ) -> None:
         config, store, membership, arrivals = core.config, core.store, core.membership, messaging.arrivals
         frontend, coordination, remote = redis.frontend, routing.coordination, routing.remote
         leases, timeout_seconds = core.replicator.leases, config.request_timeout_ms / 1000
+
+        def stand_ins(database: int) -> list[str] | None:
+            key_map = frontend.key_map
+            has_instances = key_map.has_instances(database)
+            # A sharded region applies a transaction per replica set in any case.
+            if not coordination.holds_all_keys or (has_instances and not key_map.is_mixed(database)):
+                return None
+            # Release 0.6 would not wait for this region's writes.
+            if has_instances or membership.residency.active or not routing.forwarder.is_enabled:
+                return []
+            return [node for nodes in core.reachable_members().values() for node in nodes]
+
         self.listings = fresh = FreshListings(
             leases,
             coordination,
@@ -47,6 +61,9 @@ class Scattering:
             arrivals=arrivals,
             applied=lambda: store.applied,
             quorum_positions=partial(multi_node.watermarks.positions, config.region),
+            is_checking=whole_reads.is_checking,
+            settle_all=whole_reads.settle_all,
+            stand_ins=stand_ins,
         )
         counts = KeyCounts(membership, fresh, arrivals, remote.ask, core.replicator.filling.is_settled)
         remote.servers.update({LISTING: fresh.serve, KEY_COUNT: counts.serve})

@@ -7,7 +7,8 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
@@ -50,6 +51,53 @@ def test_a_subscriber_reads_the_write_before_a_message(cluster):
 def test_commands_see_whole_transactions_in_a_resync(cluster):
     assert partitions.totals_in_a_resync(cluster, "r1") == {200}
     assert any("resync" in node.background.output() for node in cluster.nodes)
+
+
+def is_midway(node):
+    """Whether a node has the first halves of the transactions, and not the second ones."""
+    with Connection(node, partitions.DATABASE, "ONE") as connection:
+        return {key[:1] for key in connection.call("KEYS", "?:mark:*")} == {b"a"}
+
+
+def test_listings_and_searches_run_in_the_other_region_during_a_resync(cluster):
+    there, marks = partial(cluster.command, "r1", partitions.DATABASE), 2 * len(partitions.MARKS)
+    there("FT.CREATE", "marks", "PREFIX", 2, "a:mark:", "z:mark:", "SCHEMA", "n", "NUMERIC")
+    until(lambda: cluster.command(FIRST_REGION, partitions.DATABASE, "FT._LIST"), "the index replicates")
+    with partitions.resync_of_transfers(cluster, "r1", 20_000) as has_all, ExitStack() as opened:
+        until(lambda: all(map(is_midway, cluster.up("r1"))), "the resync has begun")
+        scans = []
+        for node in cluster.up("r1"):
+            connection = opened.enter_context(Connection(node, partitions.DATABASE))
+            connection.call("SET", "own", node.name)
+            assert connection.call("KEYS", "own") == [b"own"]
+            assert len(connection.call("KEYS", "?:mark:*")) == marks
+            assert connection.call("DBSIZE") == marks + len(partitions.KEYS) + len(partitions.PAGES) + 1
+            assert connection.call("FT.SEARCH", "marks", "*", "LIMIT", 0, 0) == [marks]
+            connection.call("DEL", "own")
+            scans.append((connection, *connection.call("SCAN", 0, "MATCH", "?:mark:*")))
+            assert is_midway(node)
+        script = "return #redis.call('KEYS', '?:mark:*')"
+        assert there("EVAL_RO", script, 0) == marks
+        until(lambda: all(map(has_all, cluster.up("r1"))), "the resync ends")
+        for connection, cursor, found in scans:
+            while cursor != b"0":
+                cursor, more = connection.call("SCAN", cursor, "MATCH", "?:mark:*", "COUNT", 100)
+                found.extend(more)
+            assert len(found) == marks
+    there("FT.DROPINDEX", "marks")
+
+
+@pytest.mark.parametrize("cluster", [3], indirect=True)
+def test_a_new_leader_shows_the_rest_of_what_its_predecessor_has_shown(cluster):
+    (account, savings), there = partitions.PAIRS[0], partial(cluster.command, "r1", partitions.DATABASE)
+    with partitions.resync_of_transfers(cluster, "r1", 30_000):
+        until(lambda: all(map(is_midway, cluster.up("r1"))), "the resync has begun")
+        assert there("GET", account) == b"70"
+        cluster.kill(killed := [cluster.leader("r1")])
+        assert there("GET", savings) == b"130"
+        assert all(map(is_midway, cluster.up("r1")))
+    cluster.start(killed)
+    cluster.wait_ready()
 
 
 def test_readers_keep_up_with_transactions_during_a_resync_and_stop_fetching_after_it(cluster):

@@ -71,6 +71,7 @@ def test_keys_that_expire_around_an_election_are_announced_once(tmp_path, size, 
             with suppress(redis.ConnectionError):
                 while True:
                     heard.append(eventually(lambda: subscriber.get_message(timeout=0.1))["data"])
+            client = stack.enter_context(listener.client())
             subscriber = stack.enter_context(client.pubsub(ignore_subscribe_messages=True))
             subscriber.subscribe("__keyevent@0__:expired")
             time.sleep(outage)

@@ -159,6 +159,9 @@ def fresh_listings(shown, positions=None, lag=0.0) -> FreshListings:
         missed=SimpleNamespace(incomplete=int),
         arrivals=SimpleNamespace(reach=reach),
         quorum_positions=quorum_positions,
+        is_checking=bool,
+        settle_all=None,
+        stand_ins=None,
     )
 
 
@@ -188,6 +191,7 @@ def test_a_node_lists_its_own_keys_only_once_it_has_caught_up(shown, positions, 
             sharded=lambda: False,
             scope=lambda _client: None,
             at_leaders=lambda client, _: reply(client, "at the leader"),
+            relayed=None,
             timeout_seconds=2.0,
         )
         listings(SimpleNamespace(id=1, protocol=2, database=0, closed=False, take_patience=float), [b"DBSIZE"])

@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 import trio
 
@@ -13,7 +14,7 @@ from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.requests.sessions.fetches import Fetches
-from everwrite.server.requests.sessions.whole_reads import REVIEW_SECONDS, WholeReads
+from everwrite.server.requests.sessions.whole_reads import POLL_SECONDS, REVIEW_SECONDS, WholeReads
 from tests.support.doubles.leased import Leased
 from tests.support.doubles.leveled import Leveled, silent
 from tests.support.serving import request, ticking
@@ -34,7 +35,7 @@ class Resync:
     """`here` has the key `a` of `there`, which has also written `b`."""
 
     def __init__(self, here, there, *, atomic):
-        self.here, self.there, self.asked, self.answers, self.partial = here, there, 0, True, True
+        self.here, self.there, self.asked, self.answers, self.partial = here, there, 0, True, ["far"]
         if atomic:
             with there.batch() as batch:
                 batch.put(b"a", b"new")
@@ -43,13 +44,15 @@ class Resync:
             there[b"a"] = there[b"b"] = b"new"
         here.join_states(there.answer(here.question([b"a"])))
         self.arrivals, (fetches, _), (_, self._serve) = Arrivals(here), fetches_of(here, self._ask), fetches_of(there)
-        frontend = SimpleNamespace(set_partial=lambda *mode: setattr(self, "mode", mode))
+        frontend = SimpleNamespace(
+            client_control=SimpleNamespace(set_partial=lambda *mode: setattr(self, "mode", mode))
+        )
         sessions, questions = Sessions(here, self.arrivals, fetches), SimpleNamespace(settlers=[])
         self.reads = WholeReads(here, frontend, questions, self.arrivals, sessions, lambda: self.partial)
-        self.reads.begin()
+        self.reads.begin(None)
 
     async def _ask(self, _node, _kind, payload, seconds):
-        self.asked += 1
+        self.asked += bool(msgspec.msgpack.decode(payload)[0])
         await trio.sleep(0.1 if self.answers else seconds)
         return Outcome(await self._serve(payload, seconds) if self.answers else None)
 
@@ -58,38 +61,74 @@ class Resync:
         return self.here.get(key)
 
     async def review(self):
-        await trio.sleep(REVIEW_SECONDS)
-        self.reads.review()
+        await trio.sleep(3.1 * REVIEW_SECONDS)
+
+    def catch_up(self):
+        for batch in self.there.changes({}):
+            self.here.apply(batch)
+        self.arrivals.log_grew()
 
 
 @asynccontextmanager
 async def resync(*, atomic=True):
     with open_store(1) as here, open_store(2) as there:
-        yield Resync(here, there, atomic=atomic)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon((node := Resync(here, there, atomic=atomic)).reads.run)
+            yield node
+            nursery.cancel_scope.cancel()
 
 
 @pytest.mark.trio
 async def test_keys_are_fetched_from_the_first_read_of_a_new_one_until_the_log_arrives(autojump_clock):
     async with resync() as node:
-        assert (await node.get(b"b"), node.asked, node.mode) == (None, 0, (True, False))
-        assert (await node.get(b"a"), node.mode) == (b"new", (True, True))
-        await node.review()
+        assert (await node.get(b"b"), node.asked, node.mode) == (None, 0, (True, False, True))
+        assert (await node.get(b"a"), node.mode) == (b"new", (True, True, True))
         await node.review()
         assert await node.get(b"b") == b"new"
-        for batch in node.there.changes({}):
-            node.here.apply(batch)
-        assert (await node.get(b"c"), node.asked, node.mode) == (None, 2, (True, False))
-        node.partial = False
+        node.catch_up()
+        assert (await node.get(b"c"), node.asked, node.mode) == (None, 2, (True, False, False))
+        node.partial = []
         await node.review()
-        await node.review()
-        assert node.mode == (False, False)
+        assert node.mode == (False, False, False)
+
+
+@pytest.mark.trio
+async def test_a_node_that_has_shown_nothing_covers_what_its_leader_may_have_shown(autojump_clock):
+    async with resync() as node:
+        await trio.sleep(2 * POLL_SECONDS)
+        assert await node.get(b"b") == b"new"
+
+
+@pytest.mark.trio
+async def test_a_request_that_is_out_of_time_makes_the_node_give_up_nothing(autojump_clock):
+    async with resync() as node:
+        await node.reads.settle([b"a"], trio.current_time() + 0.001)
+        assert await node.get(b"b") == b"new"
+
+
+@pytest.mark.trio
+async def test_a_listing_needs_the_log_of_the_transactions(autojump_clock):
+    async with resync() as node:
+        assert not await node.reads.settle_all(30)
+        node.catch_up()
+        assert await node.reads.settle_all(0)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("silent", [False, True])
+async def test_a_listing_waits_neither_for_plain_writes_nor_for_a_silent_region(autojump_clock, silent):
+    async with resync(atomic=silent) as node:
+        await trio.sleep(2 * POLL_SECONDS)
+        node.answers = not silent
+        await trio.sleep(REVIEW_SECONDS)
+        assert await node.reads.settle_all(0)
 
 
 @pytest.mark.trio
 async def test_a_resync_without_transactions_costs_one_fetch(autojump_clock):
     async with resync(atomic=False) as node:
         assert [await node.get(key) for key in (b"a", b"a", b"b")] == [b"new", b"new", None]
-        assert (node.asked, node.mode) == (1, (True, False))
+        assert (node.asked, node.mode) == (1, (True, False, True))
 
 
 @pytest.mark.trio
@@ -110,6 +149,7 @@ async def test_a_silent_region_delays_one_read_and_is_asked_again_later(autojump
         (["GET old", "SET ahead 1", "INCR ahead", "PING"], []),
         (["GET ahead", "GET old", "PING", "GET old"], [["ahead", "old"]]),
         (["SETNX ahead 1"], [["ahead"]]),
+        (["EW.CONSISTENCY ONE", "MGET ahead old"], [["ahead", "old"]]),
         (["MULTI", "GET ahead", "SET old 1", "EXEC"], [["ahead", "old"]]),
         (["EVAL return(redis.call('GET','ahead')) 1 old"], [["ahead", "old"]]),
         (["EVAL return(redis.call('GET','old')) 0"], []),
@@ -121,7 +161,7 @@ def test_the_reactor_asks_without_a_quorum_about_keys_that_are_ahead(tmp_path, n
         node, asked, replies = Leveled(host) if nodes == 1 else Leased(host), [], []
         there[b"ahead"] = b"1"
         host.store.join_states(there.answer(host.store.question([b"ahead"])))
-        host.frontend.set_partial(True, False)
+        host.frontend.client_control.set_partial(True, False, False)
         if nodes > 1:
             node.lead()
 
@@ -140,3 +180,22 @@ def test_the_reactor_asks_without_a_quorum_about_keys_that_are_ahead(tmp_path, n
         assert asked == [(0, keys) for keys in questions]
         assert silent(peer)
         assert not any(reply.startswith(b"-") for reply in replies)
+
+
+@pytest.mark.parametrize(("command", "runs"), [("SET", True), ("SETNX", False), ("GETSET", False), ("SADD", True)])
+def test_a_script_with_new_names_in_every_run_may_only_write_them_plainly(tmp_path, command, runs):
+    script = f"return redis.call('{command}', table.concat(redis.call('TIME'), '.'), 1)"
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node, replies, questions = Leveled(host), [], []
+        host.frontend.client_control.set_partial(True, True, True)
+
+        def serve():
+            if node.asked:
+                questions.extend(node.asked)
+                node.answer_all()
+            replies.extend(peer.arrived())
+            return replies or len(questions) > 10
+
+        peer.send(request("EVAL", script, 0))
+        node.tick(serve)
+        assert (bool(replies), host.store.key_count()) == (runs, runs)
