@@ -5,10 +5,12 @@ Made by the methods `multi`, `flag`, `max`, `min` and `hyperloglog` of a `Databa
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import ClassVar, Literal
 
 from everwrite.bindings import access, register_access
 from everwrite.bindings.access import as_bytes
+from everwrite.errors import WrongTypeError
 from everwrite.replica.store import Store
 
 __all__ = ["Flag", "HyperLogLog", "MaxRegister", "MinRegister", "MultiRegister"]
@@ -165,14 +167,26 @@ class HyperLogLog(View):
 
     def merge(self, *others: HyperLogLog) -> bool:
         """Add what others of the same database hold; returns and raises as `add`."""
-        return register_access.sketch_merge(self._store, self.key, [self._key_of(other) for other in others])
+        return self._unite(others, lambda keys: register_access.sketch_merge(self._store, self.key, keys[1:]))
 
     def count(self, *others: HyperLogLog) -> int:
         """How many different items were added to this one and the others together, estimated; 0 without the key.
 
         Estimator: Ertl, New cardinality estimation algorithms for HyperLogLog sketches (2017).
         """
-        return register_access.sketch_count(self._store, [self.key, *(self._key_of(other) for other in others)])
+        return self._unite(others, lambda keys: register_access.sketch_count(self._store, keys))
+
+    def _unite[T](self, others: tuple[HyperLogLog, ...], operation: Callable[[list[bytes]], T]) -> T:
+        keys = [self.key, *map(self._key_of, others)]
+        try:
+            return operation(keys)
+        except WrongTypeError:
+            if any(access.kind(self._store, key) not in ("none", "hyperloglog") for key in keys):
+                raise
+        raise WrongTypeError(
+            "the HyperLogLogs have different hash functions, so their union would count common items twice: count "
+            "them separately"
+        )
 
     def _key_of(self, other: HyperLogLog) -> bytes:
         if not isinstance(other, HyperLogLog):

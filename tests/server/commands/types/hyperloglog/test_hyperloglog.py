@@ -2,7 +2,9 @@
 
 import pytest
 
+from everwrite.api.register_views import HyperLogLog
 from everwrite.bindings import contents, register_access
+from everwrite.errors import WrongTypeError
 from tests.support.regions import regions
 
 
@@ -55,5 +57,10 @@ def test_a_sketch_keeps_its_hash_function(tmp_path):
         count = node("pfcount", "own")
         for words in ("pfcount own redis", "pfmerge own redis", "pfmerge redis own", "pfmerge new own none redis"):
             assert "different hash functions" in str(node(*words.split()))
+        node.run("set text 1")
+        for other, cause in ((b"redis", "different hash functions"), (b"text", "another type")):
+            for union in (HyperLogLog.count, HyperLogLog.merge):
+                with pytest.raises(WrongTypeError, match=cause):
+                    union(HyperLogLog(node.store, b"own"), HyperLogLog(node.store, other))
         node.run("pfadd empty")
         assert node("pfcount", "own", "empty", "new") == count
