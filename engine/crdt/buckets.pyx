@@ -18,12 +18,13 @@ from everwrite.util.coding cimport Slice, slice_of
 
 
 cdef inline bint _begins_with(Slice key, Slice prefix) noexcept nogil:
-    return key.size >= prefix.size and memcmp(key.data, prefix.data, prefix.size) == 0
+    return prefix.size == 0 or (key.size >= prefix.size and memcmp(key.data, prefix.data, prefix.size) == 0)
 
 
 cdef inline bint _is_above(Slice prefix, Slice key) noexcept nogil:
     cdef size_t common = prefix.size if prefix.size < key.size else key.size
-    cdef int order = memcmp(prefix.data, key.data, common)
+    # Most comparisons end at the first byte, which is cheaper than a call.
+    cdef int order = (<int>prefix.data[0] - <int>key.data[0]) or memcmp(prefix.data, key.data, common) if common else 0
     return order > 0 or (order == 0 and prefix.size > key.size)
 
 

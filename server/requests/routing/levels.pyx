@@ -99,8 +99,12 @@ cdef class Levels:
         return strongest if strongest else self.default_level
 
     cdef int order_home(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef int each, home = 0, databases = 0
+        if 0 < command.only_key < parsed.count:
+            home = self.order_home_of(parsed.args[command.only_key])
+            return 0 if home == OWNED else home
         cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
-        cdef int each, home = 0, databases = 0, number = database_number(parsed.database)
+        cdef int number = database_number(parsed.database)
         cdef bint crosses = False
         cdef char prefix[DATABASE_PREFIX_BYTES]
         while keys_next(&walk):
@@ -116,7 +120,7 @@ cdef class Levels:
                 return 0
             crosses |= each != 0 and home != 0 and each != home
             home = home or each
-            if each and not command.only_key:
+            if each:
                 databases |= 1 << database_number(database_of(walk.key))
         if crosses:
             self.crossed |= databases
