@@ -15,7 +15,7 @@ from unittest import mock
 import click
 
 from everwrite.server.commands.handlers.command_table import GROUP_OF, SUBCOMMANDS, TABLE
-from everwrite.server.commands.handlers.merges import BELOW_ROOT, Merge, Order, Outcome
+from everwrite.server.commands.handlers.merges import Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.common.settings import global_settings
 from everwrite.server.common.settings.config import SETTINGS
@@ -109,7 +109,7 @@ def outcome_name(outcome: Outcome) -> str:
 
 def class_cell(merge: Merge) -> str:
     """The class of a write, and the options that change it."""
-    options = ", ".join(merge.other_class).replace(BELOW_ROOT, "a path below the root")
+    options = merge.other_class_text
     other = Order.HOME if merge.order is Order.LOCAL else Order.LOCAL
     return CLASSES[merge.order][0] + (f"; {options}: {CLASSES[other][0]}" if options else "")
 

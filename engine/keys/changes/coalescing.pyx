@@ -3,7 +3,9 @@
 from libc.stdint cimport uint8_t
 from libc.string cimport memcpy, memmove
 
-from everwrite.crdt.change cimport PART_ELEMENT, STAMP_YIELDS, Change, Part, change_parse, floor_at, part_next
+from everwrite.crdt.change cimport (
+    PART_ELEMENT, PART_GUARD, STAMP_YIELDS, Change, Part, change_parse, floor_at, part_next,
+)
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, KindFormat, is_summary
 from everwrite.crdt.state cimport Row, head_row
 from everwrite.keys.keyspace cimport Keyspace
@@ -50,6 +52,8 @@ cdef int _coalescing_shape(const Change* change) noexcept nogil:
     if change.flags or (change.basis and not change.stamp & STAMP_YIELDS) or change.parts.size > COALESCED_BYTES_MAX:
         return 0
     while part_next(&r, &part) == 1:
+        if part.tag == PART_GUARD:
+            continue
         if part.tag != PART_ELEMENT or not TRAITS[part.kind].coalesced:
             return 0
         # The summary comes first, and then only new items.
@@ -88,7 +92,7 @@ cdef bint _can_share_dot(const Change* earlier, const Change* change) noexcept n
         return False
     if earlier.stamp != change.stamp or earlier.basis != change.basis:
         return False
-    while part_next(&r, &part) == 1:
+    while part_next(&r, &part) == 1 and part.tag != PART_GUARD:
         if is_summary(part.kind, part.name):
             if part.dot_count != 1:
                 return False    # it also replaces the records of other origins
@@ -98,7 +102,7 @@ cdef bint _can_share_dot(const Change* earlier, const Change* change) noexcept n
             return False
         others = reader_of(earlier.parts)
         while part_next(&others, &other) == 1:
-            if slice_equal(other.name, part.name):
+            if other.tag != PART_GUARD and slice_equal(other.name, part.name):
                 return False
     return True
 

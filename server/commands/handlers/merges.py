@@ -26,8 +26,10 @@ class Order(enum.IntEnum):
     ENCLOSED = 4  # it is ordered if it watches a key, reads a key that it writes, or encloses an ordered command
 
 
-# In place of an option: a JSON path other than the root.
+# In place of an option: a JSON path other than the root, or one with a filter.
 BELOW_ROOT: Final = "path"
+FILTERED: Final = "filter"
+PATH_OPTIONS: Final = {BELOW_ROOT: "a path below the root", FILTERED: "a path with a filter"}
 
 
 class Merge(NamedTuple):
@@ -56,6 +58,11 @@ class Merge(NamedTuple):
     def other_class(self) -> list[str]:
         """The options that make a local command an ordered one, or the reverse."""
         return [name for names, rule in self.options if rule.order != self.order for name in names.split()]
+
+    @property
+    def other_class_text(self) -> str:
+        """Those options, for readers."""
+        return ", ".join(PATH_OPTIONS.get(name, name) for name in self.other_class)
 
 
 LAST_WRITER: Final = Merge(Outcome.ORDERED, "The last writer wins; the conflict journal keeps the loser.")

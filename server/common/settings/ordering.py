@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Final, NamedTuple
 
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.common.settings.global_settings import Settings
 
-__all__ = ["GIVES_UP", "UNORDERED", "WITHOUT_WITNESS", "Ordering", "ordering_in"]
+__all__ = ["UNORDERED", "WITHOUT_WITNESS", "Ordering", "local_order_hint", "ordering_in"]
 
-GIVES_UP: Final = "two regions can then take the same lock, job or token"
 WITHOUT_WITNESS: Final = (
     "With two regions and no witness, the loss of their home stops locks, pops and scripts until an operator moves it. "
     "Add a witness for automatic failover."
@@ -48,3 +48,9 @@ def ordering_in(settings: Settings, default: str) -> Ordering:
         tuple((number, chosen[path]) for number in range(DATABASES) if (path := f"databases.{number}") in chosen),
         tuple(sorted(buckets)),
     )
+
+
+def local_order_hint(prefix: str) -> str:
+    """The command that ends the round trips of a prefix, and what it gives up."""
+    setting = shlex.quote(f"buckets.{prefix}.ordering=local")
+    return f"`everwrite config set {setting}` ends them; two regions can then take the same lock, job or token"

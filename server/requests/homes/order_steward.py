@@ -15,7 +15,7 @@ import trio
 
 from everwrite.crdt.database_keys import DATABASES, client_key, database_of, database_prefix
 from everwrite.errors import ConfigError, EverwriteError
-from everwrite.server.common.settings.ordering import UNORDERED, ordering_in
+from everwrite.server.common.settings.ordering import UNORDERED, local_order_hint, ordering_in
 from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.requests.homes.broadcast import USE, Broadcast
 from everwrite.server.requests.homes.moves import ORDER_MARK, Move, keys_prefix, name_of
@@ -257,4 +257,6 @@ class OrderSteward:
             return "ordered commands: run in the client's region (ordering = local, one region, or not finalized)"
         row = self._table.order_rows.row_of(database_prefix(number) + name)
         home = self._table.newest(row or ORDER_MARK).region or "a home that is not chosen yet"
-        return f"ordered commands: run in {home}, and cost a round trip in other regions (ordering = home)"
+        prefix = b"".join(name.partition(b":")[:2]).decode(errors="replace")
+        hint = f". {local_order_hint(prefix)}" if prefix.isprintable() and prefix else ""
+        return f"ordered commands: run in {home}, with round trips from other regions (ordering = home){hint}"

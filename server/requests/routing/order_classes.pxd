@@ -17,12 +17,14 @@ cdef struct OrderRule:
     # Each of these turns LOCAL into HOME, or HOME into LOCAL.
     char options[OPTIONS_MAX][8]
     int option_count
-    bint by_path
+    bint by_path, by_filter
     size_t options_at               # no command with at most so many words has an option or a path
     bint scores                     # the first number ends the options
     bint by_sha
     bint stores                     # a result; it is ordered if the destination is also a source
     int commands_at
+    int read_specs                  # a bit for each key specification whose keys it reads, and keeps the value of
+    bint may_only_read              # it does so unless it has the option SET
 
 
 cdef struct Verdict:
@@ -38,7 +40,7 @@ cdef class OrderClasses:
     # Of the transaction that is being classified:
     cdef Parser parser
     cdef Buffer uses                # the hash of each key, with the lowest bit set for a write
-    cdef int families               # a bit for the `Family` of each command
+    cdef int kinds                  # bit 0: a key is read; bit 1: a key is written
 
     cdef inline bint is_ordered(self, const Command* command, const Slice* args, size_t count) noexcept nogil:
         """The command must fit its arity."""

@@ -3,11 +3,11 @@
 cimport cython
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport free, qsort
-from libc.string cimport strcmp, strncpy
+from libc.string cimport memchr, strcmp, strncpy
 
 from everwrite.keys.changes.change_cursor cimport user_key_hash
 from everwrite.server.commands.resp.dispatch cimport (
-    FAMILY_READ, FAMILY_WRITE, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next,
+    FAMILY_WRITE, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next,
 )
 from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport Parsed, parser_free, parser_init, parser_next, parser_restart
@@ -19,7 +19,7 @@ import msgspec
 
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.command_table import TABLE
-from everwrite.server.commands.handlers.merges import BELOW_ROOT, Outcome
+from everwrite.server.commands.handlers.merges import BELOW_ROOT, FILTERED, LONGEST_TTL, PATH_OPTIONS, Outcome
 from everwrite.server.commands.scripting.read_only import is_read_only
 
 cdef enum:
@@ -58,6 +58,14 @@ cdef bint _has_path(const Command* command, const Slice* args, size_t count) noe
     return False
 
 
+cdef bint _has_word(const Slice* args, size_t count, const char* word) noexcept nogil:
+    cdef size_t at
+    for at in range(2, count):
+        if is_word(args[at], word):
+            return True
+    return False
+
+
 cdef bint _repeats_first_key(const Command* command, const Slice* args, size_t count) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command, args, count)
     keys_next(&walk)
@@ -87,14 +95,19 @@ cdef class OrderClasses:
             options = [] if row.merge is None else row.merge.other_class
             rule.order = 0 if row.merge is None else row.merge.order
             rule.by_path, rule.by_sha = BELOW_ROOT in options, "script_sha" in row.flags
+            rule.by_filter, rule.may_only_read = FILTERED in options, row.name == "bitfield"
+            for at, spec in enumerate(row.keys):
+                gets = row.merge is LONGEST_TTL and "access" in spec.flags
+                rule.read_specs |= (gets or not row.writes or "RO" in spec.flags) << at
             rule.scores = "score member" in row.syntax or "longitude" in row.syntax
             rule.commands_at = PACKED if callable(row.run) else row.commands_at
-            rule.options_at = 2 if rule.by_path or row.syntax.startswith("key [") else abs(row.arity)
+            rule.options_at = min(abs(row.arity), len(row.syntax.partition("[")[0].split()) + 1)
+            rule.options_at = 2 if rule.by_path or rule.by_filter else rule.options_at
             rule.stores = (
                 row.merge is not None and row.merge.outcome is Outcome.ORDERED and "destination" in row.syntax
             )
             rule.options_at = rule.options_at if options else 0 if rule.stores else <size_t>-1
-            for option in sorted({*options} - {BELOW_ROOT})[:OPTIONS_MAX]:
+            for option in sorted({*options} - {*PATH_OPTIONS})[:OPTIONS_MAX]:
                 strncpy(rule.options[rule.option_count], option.encode(), sizeof(rule.options[0]) - 1)
                 rule.option_count += 1
 
@@ -118,6 +131,7 @@ cdef class OrderClasses:
             return _repeats_first_key(command, args, count)
         if rule.order == LOCAL or rule.order == HOME:
             found = _has_option(rule, command, args, count) or (rule.by_path and _has_path(command, args, count))
+            found = found or (rule.by_filter and memchr(args[2].data, c'?', args[2].size) != NULL)
             return found != (rule.order == HOME)
         if rule.order == CLAIM:
             return not enclosed
@@ -135,7 +149,7 @@ cdef class OrderClasses:
             return self._is_ordered(command, args, count, rule.order == ENCLOSED and rule.commands_at == 0)
         if strcmp(command.text, b"ew.exec") == 0 and args[<int>EXEC_VERSIONS].size:
             return True
-        self.families = 0
+        self.kinds = 0
         found = self._add_packed(args[2]) if rule.commands_at == PACKED else self._add_text(args[rule.commands_at])
         found = found or self._reads_what_it_writes()
         buffer_reset(&self.uses)
@@ -194,10 +208,12 @@ cdef class OrderClasses:
             return False
         if command.family == FAMILY_WRITE and self._is_ordered(command, args, count, True):
             return True
-        self.families |= 1 << command.family
+        cdef const OrderRule* rule = &self.rules[command.index]
+        cdef int read_specs = rule.read_specs | (rule.may_only_read and not _has_word(args, count, b"SET"))
         walk = keys_begin(command, args, count)
         while keys_next(&walk) and walk.position:
-            use = user_key_hash(walk.key) << 1 | (command.family == FAMILY_WRITE)
+            use = user_key_hash(walk.key) << 1 | ~read_specs >> (walk.spec - 1) & 1
+            self.kinds |= 1 << (use & 1)
             if put_bytes(&self.uses, &use, sizeof(use)) < 0:
                 return True
         return False
@@ -205,7 +221,7 @@ cdef class OrderClasses:
     cdef bint _reads_what_it_writes(self) noexcept nogil:
         cdef uint64_t* uses = <uint64_t*>self.uses.data
         cdef size_t i, count = self.uses.size // sizeof(uint64_t)
-        if self.families != 1 << FAMILY_READ | 1 << FAMILY_WRITE or count == 0:
+        if self.kinds != 3:
             return False
         qsort(uses, count, sizeof(uint64_t), _compare)
         for i in range(1, count):

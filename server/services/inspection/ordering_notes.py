@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from everwrite.server.common.settings.ordering import GIVES_UP, WITHOUT_WITNESS
+from everwrite.server.common.settings.ordering import WITHOUT_WITNESS, local_order_hint
 from everwrite.server.requests.homes.order_use import PREFIXES_MAX, RoundTrips
 
 __all__ = ["ordering_notes"]
@@ -28,5 +27,5 @@ def ordering_notes(homes: Iterable[Mapping[str, Any]], round_trips: Iterable[Rou
         note = f"{pattern} in database {number}: about {count:,} round trips in the last minute"
         # One node may know of other keys with the prefix.
         if prefix := min(prefixes[pattern]):
-            note += f". `everwrite config set {shlex.quote(f'buckets.{prefix}.ordering=local')}` ends them; {GIVES_UP}"
+            note += f". {local_order_hint(prefix)}"
         yield note

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, NamedTuple
 from everwrite.errors import ConfigError
 from everwrite.server.commands.auth.rules import RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import BY_NAME
-from everwrite.server.commands.handlers.merges import BELOW_ROOT, Order
+from everwrite.server.commands.handlers.merges import Order
 from everwrite.server.common.settings.presets.catalog import select
 from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, is_typable
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
@@ -111,7 +111,7 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
                 yield Finding("command", "differs", shown, _LINK.sub(r"\1 (docs/reference/\2)", row.differs))
             if not (merge := row.merge):
                 continue
-            options = ", ".join(merge.other_class).replace(BELOW_ROOT, "a path below the root")
+            options = merge.other_class_text
             if merge.order is not Order.LOCAL:
                 text = _CONDITIONS[merge.order] + f", except with {options}" * bool(options)
                 yield Finding("command", "ordered", shown, f"{text} ({counted}).")

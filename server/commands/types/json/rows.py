@@ -21,6 +21,7 @@ _SETS: Final = _PATHS.but(merges.BELOW_ROOT, _PATHS.at(Order.HOME))
 # An ordered edit inside a container would bring it back after a concurrent removal, so the two share one order.
 _REMOVES: Final = merges.REMOVES_SEEN.at(Order.HOME)
 _DELETES: Final = merges.REMOVES_SEEN.but(merges.BELOW_ROOT, _REMOVES)
+_FILTERS: Final = Merge(Outcome.RACE, "The filter can match in two regions.")
 
 
 def _set_documents_events(command: Executed) -> list[Event]:
@@ -54,7 +55,7 @@ ROWS: tuple[Row, ...] = (
     Row("json.resp", -2, "readonly", "@json", "1.0.0", "Get values as nested RESP arrays", syntax="key [path]",
         keys=_READ, run=run.resp),
     Row("json.numincrby", 4, "write denyoom", "@json", "1.0.0", "Add to numbers", syntax="key path value", keys=_UPDATE,
-        run=run.increment, merge=merges.INCREMENTS_ADD,
+        run=run.increment, merge=merges.INCREMENTS_ADD.but(merges.FILTERED, _FILTERS),
         differs="Increments have 17 decimal places."),
     Row("json.nummultby", 4, "write denyoom", "@json", "1.0.0", "Multiply numbers", syntax="key path value",
         keys=_UPDATE, run=run.multiply, merge=merges.REWRITES),
@@ -65,7 +66,7 @@ ROWS: tuple[Row, ...] = (
     Row("json.strlen", -2, "readonly", "@json", "1.0.0", "Get the lengths of strings in bytes", syntax="key [path]",
         keys=_READ, run=run.text_length),
     Row("json.arrappend", -4, "write denyoom", "@json", "1.0.0", "Append values to arrays", syntax="key path value...",
-        keys=_INSERT, run=run.append, merge=merges.INSERTS),
+        keys=_INSERT, run=run.append, merge=merges.INSERTS.but(merges.FILTERED, _FILTERS)),
     Row("json.arrinsert", -5, "write denyoom", "@json", "1.0.0", "Insert values into arrays before an index",
         syntax="key path index value...", keys=_INSERT, run=run.insert, merge=merges.INSERTS.at(Order.HOME)),
     Row("json.arrpop", -2, "write", "@json", "1.0.0", "Remove and return an item of arrays",

@@ -15,7 +15,9 @@ _INFO = Native("stream_info")
 _BLOCKS = "An approximate trim removes blocks of 100 entries, whatever their size and earlier deletions."
 _REFERENCES: Final = "[KEEPREF|DELREF|ACKED]"
 _TRIM: Final = "(MAXLEN|MINID) [=|~] threshold [LIMIT count]"
-_XDELEX: Final = Merge(Outcome.COMMUTES, "Removes the entries that it has seen. ACKED goes by its region's groups.")
+_DELETES: Final = merges.REMOVES_SEEN.but(
+    "ACKED", Merge(Outcome.RACE, "Each region goes by its own groups, so an entry that all have acknowledged can stay.")
+)
 _REMOVES_READER: Final = Merge(Outcome.COMMUTES, "A concurrent read or claim keeps the group or consumer.")
 _CLAIMS_MERGE: Final = Merge(Outcome.RACE, "Two regions can claim an entry; the newest claim names the owner.")
 
@@ -39,12 +41,12 @@ ROWS: tuple[Row, ...] = (
         keys=(keys_after("STREAMS", 1, "RO access", limit=2),), run=_NATIVE,
         differs="A reader that follows IDs can miss an entry that arrives late from another region; a group cannot."),
     Row("xtrim", -4, "write quiet_at_zero", "@stream", "5.0.0", "Remove the oldest entries of a stream",
-        syntax=f"key {_TRIM} {_REFERENCES}", keys=(key(1, "RW delete"),), run=_NATIVE, merge=merges.REMOVES_SEEN,
+        syntax=f"key {_TRIM} {_REFERENCES}", keys=(key(1, "RW delete"),), run=_NATIVE, merge=_DELETES,
         differs=_BLOCKS),
     Row("xdel", -3, "write fast", "@stream", "5.0.0", "Remove entries by ID", syntax="key id...",
         keys=(key(1, "RW delete"),), run=_NATIVE, merge=merges.REMOVES_SEEN),
     Row("xdelex", -5, "write fast atomic", "@stream", "8.2.0", "Remove entries by ID, with regard to the groups",
-        syntax=f"key {_REFERENCES} (IDS numids id...)", keys=(key(1, "RW delete"),), run=_DELETION, merge=_XDELEX,
+        syntax=f"key {_REFERENCES} (IDS numids id...)", keys=(key(1, "RW delete"),), run=_DELETION, merge=_DELETES,
         event=""),
     Row("xsetid", -3, "write denyoom fast", "@stream", "5.0.0", "Set the last ID and the counters of a stream",
         syntax="key id [ENTRIESADDED count] [MAXDELETEDID id]", keys=(key(1, "RW update"),), run=_NATIVE,
@@ -79,7 +81,7 @@ ROWS: tuple[Row, ...] = (
         merge=Merge(Outcome.COMMUTES, "Wins over concurrent deliveries and claims."), event=""),
     Row("xackdel", -6, "write fast atomic", "@stream", "8.2.0", "Acknowledge pending entries and remove them",
         syntax=f"key group {_REFERENCES} (IDS numids id...)", keys=(key(1, "RW update delete"),), run=_DELETION,
-        merge=_XDELEX, event=""),
+        merge=_DELETES, event=""),
     Row("xpending", -3, "readonly", "@stream", "5.0.0", "List the pending entries of a consumer group",
         syntax="key group [[IDLE milliseconds] first last count [consumer]]", keys=(key(1, "RO access"),), run=_CLAIMS),
     Row("xclaim", -6, "write fast atomic", "@stream", "5.0.0", "Give pending entries to another consumer",

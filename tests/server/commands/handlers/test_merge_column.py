@@ -5,7 +5,7 @@ import pytest
 from everwrite.bindings import contents
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.commands.handlers.command_table import SUBCOMMANDS, TABLE, row_of
-from everwrite.server.commands.handlers.merges import BELOW_ROOT, Outcome
+from everwrite.server.commands.handlers.merges import BELOW_ROOT, FILTERED, Outcome
 from tests.support.differential import Error, commands_of
 from tests.support.regions import regions
 from tests.support.stores import stream_changes
@@ -91,6 +91,12 @@ CASES = {
         xgroup delconsumer k g c / xreadgroup group g a|b streams k > / xack k g 1|2 / xclaim k g a|b 5 1
         xautoclaim k g a|b 5 0 / xnack k g fail ids 1 1|2
     """,
+    "xadd k 1 f x / xadd k 2 f y / xgroup create k g 0 / xreadgroup group g c streams k > / xack k g 1": """
+        xdelex k ACKED ids 1 1 / xackdel k g ACKED ids 1 2 / xtrim k maxlen 0 ACKED
+    """,
+    """json.set k $ '[{"n":1,"l":[1]}]'""": """
+        json.numincrby k $[?(@.n>0)].n -1 / json.arrappend k $[?(@.l[-1]==1)].l 2
+    """,
 }
 # Words that stand for a reply.
 LOOKUPS = {
@@ -131,7 +137,8 @@ def rule_of(words):
     """The row's name, the options that select a rule of their own, and that rule."""
     row = row_of(words)
     for names, rule in row.merge.options:
-        if set(names.encode().split()) & set(words) or (names == BELOW_ROOT and words[2] != b"$"):
+        by_path = (names == BELOW_ROOT and words[2] != b"$") or (names == FILTERED and b"?" in words[2])
+        if by_path or set(names.encode().split()) & set(words):
             return row.name, names, rule
     return row.name, "", row.merge
 
