@@ -2,7 +2,7 @@
 
     python -m bench.storage.full_disks
 
-Three nodes with the defaults, each on its own file system in a private mount namespace. The data fills a share of
+Nodes with the defaults, each on its own file system in a private mount namespace. The data fills a share of
 the small volumes; the large ones hold it and all of its overwrites.
 """
 
@@ -30,7 +30,6 @@ from tests.cluster.processes import Region
 from tests.support import eventually
 from tests.support.volumes import volume
 
-NODES = 3
 # What a table file needs for a key beside its value.
 KEY_BYTES = 60
 EMPTY_FACTOR = 10
@@ -82,9 +81,9 @@ def write(port: int, numbers: Iterator[int], arguments: argparse.Namespace) -> t
 def measure(folder: Path, volume_bytes: int, keys: int, arguments: argparse.Namespace) -> Result:
     """Load the keys and overwrite them. The time ends when the slowest replica has every write."""
     with ExitStack() as stack:
-        roots = [stack.enter_context(volume(volume_bytes, arguments.file_system)) for _ in range(NODES)]
+        roots = [stack.enter_context(volume(volume_bytes, arguments.file_system)) for _ in range(arguments.nodes)]
         usable = shutil.disk_usage(roots[0]).free
-        region = Region(folder, NODES)
+        region = Region(folder, arguments.nodes)
         stack.callback(region.end)
         for node, root in zip(region.nodes, roots, strict=True):
             node.options.append(f"--data={root}/data")
@@ -124,7 +123,8 @@ def _acknowledges(client: redis.Redis) -> bool:
 def main() -> None:
     """Measure on both kinds of volume, and print a table. Exits with 1 if a write was refused."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--megabytes", type=float, default=200, help="of each small volume")
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--megabytes", type=float, default=2000, help="of each small volume")
     parser.add_argument("--full", type=float, default=0.75, help="the share of its free space that the data fills")
     parser.add_argument("--overwrites", type=float, default=3, help="as a multiple of the data")
     parser.add_argument("--value-bytes", type=int, default=2000)

@@ -42,7 +42,7 @@ cdef enum:
 
 cdef void table_cursor_init(TableCursor* c, Table* table) noexcept nogil:
     memset(c, 0, sizeof(TableCursor))
-    c.table = table
+    c.table, c.ahead_size = table, AHEAD_FIRST
 
 
 cdef void _let_go(TableCursor* c) noexcept nogil:
@@ -107,7 +107,7 @@ cdef int _read_ahead(TableCursor* c, BlockCache cache, size_t number, bint backw
     if cache.cached_only:
         return Status.WOULD_BLOCK
     # Also after cached blocks, so that each attempt of a restarted command gets twice as far.
-    c.ahead_size = max(c.ahead_size, <size_t>AHEAD_FIRST, min(c.walked << OFFSET_BITS, <size_t>AHEAD_MOST))
+    c.ahead_size = max(c.ahead_size, min(c.walked << OFFSET_BITS, <size_t>AHEAD_MOST))
     if backwards:
         while first > 0 and table.offsets[end] - table.offsets[first - 1] <= c.ahead_size:
             first -= 1
@@ -133,9 +133,7 @@ cdef int _read_ahead(TableCursor* c, BlockCache cache, size_t number, bint backw
         cache.misses += max(end - first, size >> OFFSET_BITS) if cache.bypass else end - first
     c.first_ahead = first
     c.end_ahead = end
-    c.ahead_size = AHEAD_MOST if 2 * c.ahead_size > AHEAD_MOST else 2 * c.ahead_size
-    if cache.bypass:
-        c.ahead_size = AHEAD_COMPACTION
+    c.ahead_size = min(2 * max(c.ahead_size, size), <size_t>(AHEAD_COMPACTION if cache.bypass else AHEAD_MOST))
     return Status.OK
 
 
@@ -225,8 +223,7 @@ cdef int _enter(TableCursor* c, BlockCache cache, size_t number, bint walking, b
     else:
         if not c.first_ahead <= number < c.end_ahead:
             if cache.bypass and number != c.end_ahead:
-                # It looks for something, and doesn't read on.
-                c.ahead_size = AHEAD_FIRST
+                c.ahead_size = 0  # a seek needs one block, or that and the next
             if c.walked <= SINGLE_BLOCKS and not cache.bypass:
                 c.ahead_size = AHEAD_FIRST
                 status = cache.load(c.table, number, &view)

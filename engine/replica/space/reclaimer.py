@@ -120,7 +120,7 @@ class Reclaimer:
         # Writers that wait, or soon will, lose more to the sampling than to a poor choice.
         disk = self._maintenance.disk
         is_urgent = disk.delays_writers or (disk.is_low and not (self._is_quiet or disk.is_full))
-        shares = self._maintenance.sample_garbage(batch, SAMPLES, flushed=is_urgent)
+        shares = self._maintenance.sample_garbage(batch, SAMPLES // 2 if is_urgent else SAMPLES, flushed=is_urgent)
         self._sampled_bytes += sum(table.size for table in shares)
         self._sampled_garbage += _garbage_bytes(shares)
         found = self._worth_rewriting(shares)

@@ -132,3 +132,23 @@ def test_deletes_become_stable_although_a_later_write_is_not_synced(tmp_path):
         db.sync_when_due()
         db.system_set(b"later", b"", wait=False)
         eventually(lambda: covers(db.collect(wait=False).horizon, deleted))
+
+
+@pytest.mark.slow
+def test_a_sample_reads_a_few_blocks_of_each_run(db: Database) -> None:
+    source, runs, samples = random.Random(0), 5, 32
+    for run in range(runs):
+        db.put_many({b"%d:%d" % (number, run): source.randbytes(3_000) for number in range(400 if run else 2_000)})
+        if run:
+            flush(db)
+        else:
+            db.compact(keep_log=True)
+    oldest = db.maintenance.compactor.tables()[-1]
+    assert db.stats()["sorted_runs"] >= runs
+
+    def bytes_read() -> int:
+        return int(Path("/proc/thread-self/io").read_text(encoding="ascii").split()[1])
+
+    before = bytes_read()
+    assert db.maintenance.sample_garbage({oldest.number}, samples, flushed=True) == {oldest: 0}
+    assert 0 < bytes_read() - before < samples * runs * (16 << 10)
