@@ -150,9 +150,11 @@ cdef inline void _prefetch_tables(
     for i in range(found.count):
         rank = table_run_rank(&tables.runs[i], &search)
         found.places[i] = before + rank - 1 if rank else UINT32_MAX
-        if rank:
-            table_prefetch(tables.tables[found.places[i]], found.fixed_hash)
         before += tables.runs[i].count
+    # Apart from the searches, whose mispredicted branches would make these cache misses wait for one another.
+    for i in range(found.count):
+        if found.places[i] != UINT32_MAX:
+            table_prefetch(tables.tables[found.places[i]], found.fixed_hash)
 
 
 cdef inline Slice _slice(bytes data):
