@@ -10,6 +10,7 @@ between the steps of tasks: a request waits for one step, not for the whole turn
 cimport cython
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t
+from posix cimport fcntl, unistd
 
 from everwrite.server.common.util.poller cimport POLLIN, pollfd, ppoll, timespec
 from everwrite.server.common.util.stalls cimport Stalls
@@ -109,6 +110,7 @@ cdef class NativeLoop:
             self.trio_poller, self._next_deadline = _trio_internals()
             self._clock = trio.lowlevel.current_clock()
             self._runnable.count = 0
+            self._stalls.schedstat = fcntl.open(b"/proc/thread-self/schedstat", fcntl.O_RDONLY | fcntl.O_CLOEXEC)
             self._stalls.begin_step()
             trio.lowlevel.add_instrument(self._runnable)
             gc.callbacks.append(self._stalls.note_collection)
@@ -123,6 +125,7 @@ cdef class NativeLoop:
                 self.trio_poller = -1
                 trio.lowlevel.remove_instrument(self._runnable)
                 gc.callbacks.remove(self._stalls.note_collection)
+                unistd.close(self._stalls.schedstat)
             if service in self._failures:
                 raise self._failures.pop(service)
 

@@ -11,11 +11,10 @@ from everwrite.util.threads cimport ew_monotonic_ns
 
 
 cdef enum:
-    USAGE_SAMPLE_NS = 5_000_000
+    SAMPLES_PER_THRESHOLD = 3           # so what precedes a stall in its sample cannot outweigh its cause
 
 
 cdef struct ThreadUsage:
-    int64_t at_ns                       # monotonic
     int64_t cpu_ns
     int64_t runnable_ns                 # spent waiting for a CPU
     int64_t collecting_ns               # in Python's garbage collector, in any thread
@@ -29,11 +28,12 @@ cdef class Stalls:
     cdef readonly uint64_t count
     cdef int64_t began_ns               # monotonic, of the current step
     cdef ThreadUsage usage              # shortly before it
-    cdef int64_t collecting_ns, collection_began_ns
+    cdef int64_t collecting_ns, collection_began_ns, sample_at_ns
+    cdef int schedstat                  # the descriptor of the scheduler's statistics, which the running loop opens
 
     cdef inline void begin_step(self) noexcept nogil:
         self.began_ns = ew_monotonic_ns()
-        if self.began_ns - self.usage.at_ns > USAGE_SAMPLE_NS:
+        if self.began_ns > self.sample_at_ns:
             self._sample()
 
     cdef inline int end_step(self, step) except -1:
@@ -42,7 +42,7 @@ cdef class Stalls:
         if now - self.began_ns >= self.threshold_ns:
             self._explain(step, now - self.began_ns)
         self.began_ns = now
-        if now - self.usage.at_ns > USAGE_SAMPLE_NS:
+        if now > self.sample_at_ns:
             self._sample()
         return 0
 

@@ -3,9 +3,8 @@
 cimport cython
 from libc.stdint cimport int64_t
 from libc.stdlib cimport strtoll
-from posix.fcntl cimport O_CLOEXEC, O_RDONLY, open as open_path
 from posix.resource cimport getrusage, rusage
-from posix.unistd cimport close, read
+from posix.unistd cimport pread
 
 from everwrite.util.threads cimport ew_monotonic_ns
 
@@ -41,15 +40,11 @@ class Stall(NamedTuple):
     activity: str
 
 
-cdef int64_t _runnable_ns() noexcept nogil:
-    """How long this thread has waited for a CPU so far; 0 if the kernel does not say."""
+cdef int64_t _runnable_ns(int schedstat) noexcept nogil:
+    """How long a thread has waited for a CPU so far; 0 if the kernel does not say."""
     cdef char text[96]
     cdef char* second
-    cdef int descriptor = open_path(b"/proc/thread-self/schedstat", O_RDONLY | O_CLOEXEC)
-    if descriptor < 0:
-        return 0
-    text[max(read(descriptor, text, sizeof(text) - 1), 0)] = 0
-    close(descriptor)
+    text[max(pread(schedstat, text, sizeof(text) - 1, 0), 0)] = 0
     strtoll(text, &second, 10)
     return strtoll(second, NULL, 10)
 
@@ -75,12 +70,12 @@ cdef class Stalls:
     cdef void _sample(self) noexcept nogil:
         cdef rusage used
         getrusage(RUSAGE_THREAD, &used)
-        self.usage.at_ns = ew_monotonic_ns()
+        self.sample_at_ns = ew_monotonic_ns() + self.threshold_ns // SAMPLES_PER_THRESHOLD
         self.usage.cpu_ns = 1000 * (
             1_000_000 * <int64_t>(used.ru_utime.tv_sec + used.ru_stime.tv_sec)
             + used.ru_utime.tv_usec + used.ru_stime.tv_usec
         )
-        self.usage.runnable_ns = _runnable_ns()
+        self.usage.runnable_ns = _runnable_ns(self.schedstat)
         self.usage.collecting_ns = self.collecting_ns
         self.usage.disk_reads = used.ru_inblock + used.ru_majflt
 

@@ -276,7 +276,7 @@ class Remote:
             case ForwardReceived(connection, forward) if forward.flags & BLOCKING:
                 self._serve_blocking(connection, forward)
             case ForwardReceived(connection, forward):
-                self._serve(forward, partial(self._answer, connection, forward.number))
+                self._serve(forward, partial(self._carrier.answer, connection, forward.number))
             case ForwardLost(number, sent) if number >= FIRST_CALL:
                 self._pending.end(number, Outcome(None, sent=sent))
             case ForwardLost(number, sent):
@@ -292,9 +292,6 @@ class Remote:
         """As `CommandLinks.serve`. Returns the batch's token."""
         self._commands.serve(token := self._batches.next_token(), forward, answer, options)
         return token
-
-    def _answer(self, connection: int, number: int, replies: bytes, more: bool, refused: str) -> None:
-        self._carrier.answer(connection, number, replies, more, refused)
 
     def _serve(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         if forward.kind == COMMANDS:
@@ -313,7 +310,7 @@ class Remote:
         def answer(replies: bytes, more: bool, refused: str) -> None:
             if not more:
                 self._blocked.pop(at, None)
-            self._answer(connection, forward.number, replies, more, refused)
+            self._carrier.answer(connection, forward.number, replies, more, refused)
 
         if forward.count:
             self._blocked[at] = token = self._batches.next_token()
