@@ -158,7 +158,7 @@ class ErasureAgent:
         """The erasures that are not known to be complete."""
         return [job.order for job in self._jobs.values() if not job.order.dry_run]
 
-    async def step(self, nursery: trio.Nursery) -> float:
+    async def step(self, nursery: trio.Nursery) -> float | None:
         """Take new orders, and advance each erasure."""
         with suppress(StorageError):  # the healer reports it
             self._take_orders()
@@ -175,7 +175,8 @@ class ErasureAgent:
         now = trio.current_time()
         self._started_at = min(self._started_at, now)
         is_busy = any(now < job.changed_at + BUSY_SECONDS for job in self._jobs.values())
-        return poll_interval(busy=is_busy or (self.is_suspect and now < self._started_at + BUSY_SECONDS))
+        is_busy |= self.is_suspect and now < self._started_at + BUSY_SECONDS
+        return poll_interval(busy=is_busy) if is_busy or self._jobs else None
 
     def _take_orders(self) -> None:
         if (posted := self._store.system_items(POSTED)) == self._posted:

@@ -78,7 +78,7 @@ class Erasures(Runner):
         if agent.is_suspect:
             self.start_seconds = 0.0
 
-    async def step(self, nursery: trio.Nursery) -> float:
+    async def step(self, nursery: trio.Nursery) -> float | None:
         """Advance this node's part of each erasure."""
         return await self.agent.step(nursery)
 

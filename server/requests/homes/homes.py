@@ -20,7 +20,7 @@ from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.common.util.cadence import beat_after, next_poll
 from everwrite.server.replication.protocol.wire.request_kinds import MOVE_HOME
 from everwrite.server.requests.connections.connection import get_monotonic_ns
-from everwrite.server.requests.homes.home_table import HomeTable, Stage
+from everwrite.server.requests.homes.home_table import ARRIVING, HomeTable, Stage
 from everwrite.server.requests.homes.moves import Fence, Move, database_with, name_of
 from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers, everybody
 
@@ -96,11 +96,11 @@ class Homes:
             self.refresh()
             # A change of the table ends the pause, since it may bring another cut.
             with trio.CancelScope() as self._pause:
-                if self._waiting or self.table.numbers or self.table.known():
+                if self._waiting or self.table.guards or ARRIVING in self.table.numbers.values():
                     self._pause.deadline = beat_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS)
                     await self._arrivals.reach(*self.table.awaited())
                 else:
-                    await next_poll(LOOK_SECONDS)  # the first home arrives in a log
+                    await next_poll(LOOK_SECONDS)  # moves arrive in logs, or are announced
 
     def refresh(self) -> None:
         """Apply what has changed in the table or the log."""

@@ -99,7 +99,7 @@ class LeaseAgent:
                     payload = msgspec.msgpack.encode(sent.request)
                     for region in sent.regions:
                         nursery.start_soon(self._ask, sent, region, payload)
-                with trio.move_on_at(beat_after(TICK_SECONDS) if active else float("inf")):
+                with trio.move_on_at(beat_after(self._holder.tick_seconds) if active else float("inf")):
                     await self._homes.table_changed()
 
     async def electorate(self, prefix: bytes) -> tuple[str, ...]:

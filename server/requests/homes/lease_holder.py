@@ -30,6 +30,7 @@ __all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing", "
 HELD_SECONDS: Final = 0.9 * LEASE_SECONDS
 RENEW_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 0.25
+CALM_TICK_SECONDS: Final = 1.0
 # An isolated home pauses long before its lease ends, since its writes would be set aside. Probes tell it in time.
 SILENCE_SECONDS: Final = 1.0
 PROBE_SECONDS: Final = 0.5
@@ -100,18 +101,22 @@ class HomeHolder:
         self._ticked_at = self._probed_at = -math.inf
         # While there are `_successors`.
         self._meter: SyncMeter | None = None
+        self.tick_seconds = TICK_SECONDS
 
     def tick(self, now: float, standing: Standing) -> Round | None:
-        """The round to send now, if any. Call it every TICK_SECONDS, and after the table has changed."""
-        if (stalled := now - self._ticked_at - TICK_SECONDS) > 0:
+        """The round to send now, if any. Call it again within `tick_seconds`, and after the table has changed."""
+        if (stalled := now - self._ticked_at - self.tick_seconds) > 0:
             self._heard_at = {region: min(now, at + stalled) for region, at in self._heard_at.items()}
-        self._ticked_at = now
+        self._ticked_at, self.tick_seconds = now, CALM_TICK_SECONDS
         self._review_silence(now)
         request, probed = HomeLeaseRequest([], []), list[Move]()
         self._unanswered = {region: at for region, at in self._unanswered.items() if region in standing.reachable}
         heard = [region for region in standing.reachable if now < self._unanswered.get(region, now) + ROUND_SECONDS]
         for move in self._table.automatic():
             vacant_at = self._grantor.vacant_at(now, move)
+            # While another region renews its lease, noticing a majority one calm tick late delays no election.
+            if move.region == self._region or vacant_at <= now + CALM_TICK_SECONDS + SETTLE_SECONDS:
+                self.tick_seconds = TICK_SECONDS
             if self._region not in standing.reachable or not _is_majority(standing.reachable, move.voters):
                 # Renewals that cannot succeed would still keep the voters that they reach from electing another home.
                 self._quorate_since.pop(move.prefix, None)

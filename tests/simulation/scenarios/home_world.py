@@ -90,6 +90,7 @@ class Node:
             self.store, self.table, self.grantor, region=self.region, timestamp=self.timestamp,
             changed=self.table.refresh, elected=self.world.elections.append,
         )  # fmt: skip
+        self._ticked: tuple[object, float] = None, 0.0  # the automatic moves at the holder's last tick, and its time
         self.after(self.world.rng.uniform(0, TICK_SECONDS), self._tick)
 
     def clock(self) -> float:
@@ -142,6 +143,10 @@ class Node:
         if 2 * len(near) <= len(world.regions[self.region]):
             reachable.remove(self.region)
         standing = Standing(reachable, rank=near.index(self))
+        moves, ticked_at = self._ticked
+        if moves == self.table.automatic() and world.now < ticked_at + self.holder.tick_seconds - TICK_SECONDS / 2:
+            return
+        self._ticked = self.table.automatic(), world.now
         if (sent := self.holder.tick(self.clock(), standing)) is not None:
             for region in sent.regions:
                 votes: dict[str, HomeVote] = {}

@@ -15,6 +15,8 @@ from everwrite.server.control.witness.voter import Witness
 from everwrite.server.requests.homes.database_homes import move_databases
 from everwrite.server.requests.homes.home_table import Layout
 from everwrite.server.requests.homes.in_sync import SyncReports
+from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS
+from everwrite.server.requests.homes.lease_holder import CALM_TICK_SECONDS, SETTLE_SECONDS, TICK_SECONDS
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.requests.rpc.rpc import Outcome
 from tests.server.requests.homes.world import KEY, World, play
@@ -358,4 +360,17 @@ def test_a_home_that_sends_but_does_not_receive_is_replaced_in_time(monkeypatch:
         assert world.writers() == ["b0"]
 
     monkeypatch.setattr(World, "ask", one_way)
+    play("a0 b0 c0", main)
+
+
+def test_a_voter_ticks_slowly_only_while_the_home_renews_its_lease() -> None:
+    async def main(world: World) -> None:
+        await world.nodes["a0"].mover.move(b"jobs:", "a", automatic=True)
+        await settle(world, 6)
+        home, voter = (world.nodes[name].leases._holder for name in ("a0", "b0"))
+        assert (home.tick_seconds, voter.tick_seconds) == (TICK_SECONDS, CALM_TICK_SECONDS)
+        world.kill("a0")
+        await trio.sleep(LEASE_SECONDS - SETTLE_SECONDS + 0.01)
+        assert voter.tick_seconds == TICK_SECONDS
+
     play("a0 b0 c0", main)
