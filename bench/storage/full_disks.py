@@ -124,7 +124,7 @@ def main() -> None:
     """Measure on both kinds of volume, and print a table. Exits with 1 if a write was refused."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument("--megabytes", type=float, default=2000, help="of each small volume")
+    parser.add_argument("--megabytes", type=float, default=200, help="of each small volume")
     parser.add_argument("--full", type=float, default=0.75, help="the share of its free space that the data fills")
     parser.add_argument("--overwrites", type=float, default=3, help="as a multiple of the data")
     parser.add_argument("--value-bytes", type=int, default=2000)
