@@ -28,8 +28,11 @@ FOLDER = PROGRAMS / "everywhere"
 HOME = "r0"
 DELAY_SECONDS, LIMIT = 0.5, 4
 CUT_SECONDS = 6.5  # redis-py and redis-rb time out after 5
-# A workflow that began this long before the home's loss can have had a step in its last second: a delayed job, for one.
+# The home's last second, and the time that this test takes to destroy it.
+LAST_SECONDS = 1.5
+# A workflow that is older and has not finished is stuck.
 IN_FLIGHT_SECONDS = 4
+LIMIT_PERIOD_SECONDS = 2
 # FastStream sleeps this long after a read has timed out.
 BACKOFF_SECONDS = {"faststream": 5}
 LOCKS = "locks_and_limits"
@@ -119,12 +122,16 @@ class Library:
         turns = sorted(tuple(map(float, each.name.split("/"))) for each in self.events("held"))
         found += [f"two holders at {since}" for (_, until), (since, _) in pairwise(turns) if since < until]
         for name, count in Counter(each.name for each in self.events("granted")).items():
-            if count > LIMIT and not lost_at - IN_FLIGHT_SECONDS < int(name.partition("/")[0]) < lost_at:
+            age = lost_at - int(name.partition("/")[0])
+            if count > LIMIT and not 0 < age < LIMIT_PERIOD_SECONDS + LAST_SECONDS:
                 found.append(f"the limiter {name} granted {count} hits")
         return found
 
     def _in_flight(self, lost_at):
-        return {each.name for each in self.events("tried") if lost_at - IN_FLIGHT_SECONDS < each.at < lost_at}
+        """The workflows that had not finished when the home's last second began."""
+        finished = {each.name for each in self.events("ran") if each.at < lost_at - LAST_SECONDS}
+        recent = {each.name for each in self.events("tried") if lost_at - IN_FLIGHT_SECONDS < each.at < lost_at}
+        return recent - finished
 
 
 @contextmanager
@@ -202,7 +209,7 @@ def test_no_job_is_lost_or_repeated_and_workers_outlive_the_home(tmp_path, names
         lost_at = time.time()
         wait_for_work(libraries, lost_at + 2)
         # A lock that the destroyed region held has to expire first.
-        pauses = {x.name: min(x.resumed_at(lost_at + 2).values()) - lost_at for x in libraries if x.name != LOCKS}
+        pauses = {x.name: max(x.resumed_at(lost_at + 2).values()) - lost_at for x in libraries if x.name != LOCKS}
         print("seconds until the workers resumed:", pauses)
         time.sleep(3)
         pause_and_check(libraries, tmp_path, lost_at)
