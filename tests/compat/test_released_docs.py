@@ -5,7 +5,6 @@ import shlex
 import subprocess
 import tarfile
 from io import BytesIO
-from unittest import mock
 from urllib.parse import urlsplit
 
 import click
@@ -15,8 +14,7 @@ from starlette.routing import compile_path
 from everwrite.errors import ConfigError
 from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.common.settings.global_settings import parse_pairs
-from everwrite.server.services.web.app import routes_of
-from everwrite.server.services.web.openapi import endpoints
+from everwrite.server.services.web.route_table import ROUTES
 from everwrite.server.tools.cmdline.cli import cli
 from tests.compat.releases import PREVIOUS_RELEASE, RELEASES
 from tests.project.test_examples import EXAMPLE, run_example
@@ -95,9 +93,9 @@ def find_options(line):
         raise LookupError(unknown)
 
 
-def find_route(routes, line):
+def find_route(line):
     method, path = line.split()
-    if not any(method == each and compile_path(pattern)[0].fullmatch(path) for each, pattern, *_ in routes):
+    if not any(method == each.method and compile_path(each.path_format)[0].fullmatch(path) for each in ROUTES):
         raise LookupError("no such route")
 
 
@@ -135,9 +133,8 @@ def test_http_routes_exist(pages):
         method = words[words.index("-X") + 1] if "-X" in words else "POST" if "-d" in words else "GET"
         url = next(word for word in words if re.search(r":\d+/", word))
         lines.append(f"{method} {urlsplit('//' + url.removeprefix('http://')).path}")
-    routes = list(endpoints(routes_of(mock.MagicMock())))
     assert len(lines) > 100
-    assert failures(lambda line: find_route(routes, line), lines) == []
+    assert failures(find_route, lines) == []
 
 
 def test_redis_commands_exist(pages):
@@ -167,7 +164,7 @@ def test_changed_python_examples_run(pages, tmp_path, monkeypatch):
         (parse_command_line, "everwrite status --wait=soon"),
         (parse_command_line, "everwrite config set a=b"),
         (find_options, "everwrite status --gone"),
-        (lambda line: find_route([("GET", "/v1/keys/{key}")], line), "GET /v1/keys/a/gone"),
+        (find_route, "GET /v1/keys/a/gone"),
         (find_redis_command, "GET a b"),
     ],
 )

@@ -6,11 +6,11 @@ so that `/v1/keys/a%2Fwhy` is the key `a/why` and never the route `why` of the k
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from typing import TYPE_CHECKING
 
 from starlette.applications import Starlette
-from starlette.convertors import Convertor, register_url_convertor
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -18,30 +18,11 @@ from starlette.routing import Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from everwrite.errors import EverwriteError
-from everwrite.server.services.web import metrics
-from everwrite.server.services.web.bodies import error_response, json_response, response_of
-from everwrite.server.services.web.data.data_routes import data_routes
+from everwrite.server.services.web.bodies import error_response, response_of
 from everwrite.server.services.web.error_responses import ApiError, response_to
 from everwrite.server.services.web.openapi import openapi_document
-from everwrite.server.services.web.routes.backup_routes import backup_routes
-from everwrite.server.services.web.routes.cluster_routes import cluster_routes
-from everwrite.server.services.web.routes.config_routes import config_routes
-from everwrite.server.services.web.routes.conflict_routes import conflict_routes
-from everwrite.server.services.web.routes.dashboard_routes import dashboard_routes
-from everwrite.server.services.web.routes.database_routes import database_routes
-from everwrite.server.services.web.routes.erasure_routes import erasure_routes
-from everwrite.server.services.web.routes.failover_routes import failing_routes
-from everwrite.server.services.web.routes.feed_routes import feed_routes
-from everwrite.server.services.web.routes.home_routes import home_routes
-from everwrite.server.services.web.routes.lab_routes import lab_routes
-from everwrite.server.services.web.routes.operation_routes import operation_routes
-from everwrite.server.services.web.routes.plan_routes import plan_routes
-from everwrite.server.services.web.routes.region_routes import region_routes
-from everwrite.server.services.web.routes.repair_routes import repair_routes
-from everwrite.server.services.web.routes.ring_routes import ring_routes
-from everwrite.server.services.web.routes.takeover_routes import takeover_routes
-from everwrite.server.services.web.routes.upgrade_routes import upgrade_routes
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.route_table import ROUTES
+from everwrite.server.services.web.routing import DeclaredRoute
 from everwrite.server.services.web.transport.connection import FAILURE
 
 if TYPE_CHECKING:
@@ -50,51 +31,15 @@ if TYPE_CHECKING:
 __all__ = ["make_app", "routes_of"]
 
 
-class _SegmentConvertor(Convertor[str]):
-    """One path segment, still encoded; the empty one is the empty key."""
-
-    regex = "[^/]*"
-
-    def convert(self, value: str) -> str:
-        return value
-
-    def to_string(self, value: str) -> str:
-        return value
-
-
-register_url_convertor("segment", _SegmentConvertor())
-
-
-def routes_of(node: HttpNode) -> Routes:
-    """All routes of a node."""
-    routes = Routes()
-    _node_routes(routes, node)
-    data_routes(routes, node)
-    feed_routes(routes, node)
-    repair_routes(routes, node.repairs)
-    ring_routes(routes, node.ring, node.multi_key_traffic, node.pin)
-    region_routes(routes, node.regions, node.health)
-    failing_routes(routes, node.failing, node.regions.shown)
-    takeover_routes(routes, node)
-    home_routes(routes, node.homes, node.mover, node.orders)
-    database_routes(routes, node.standby)
-    conflict_routes(routes, node)
-    config_routes(routes, node.configuration, lambda *entry: node.access.audit.acted(*entry))
-    plan_routes(routes, node)
-    operation_routes(routes, node)
-    backup_routes(routes, node)
-    erasure_routes(routes, node)
-    upgrade_routes(routes, node)
-    cluster_routes(routes, node)
-    lab_routes(routes, lambda: node.lab)
-    dashboard_routes(routes)
-    return routes
+def routes_of(_node: HttpNode) -> Sequence[DeclaredRoute]:
+    """The routes of a node."""
+    return ROUTES
 
 
 def make_app(node: HttpNode) -> ASGIApp:
     """The ASGI application of a node. The server below it must give `raw_path`."""
     app = Starlette(
-        routes=routes_of(node),
+        routes=ROUTES,
         exception_handlers={
             HTTPException: _http_error,
             ApiError: _known_error,
@@ -102,48 +47,13 @@ def make_app(node: HttpNode) -> ASGIApp:
             Exception: _unexpected_error,
         },
     )
+    app.state.node, app.state.document = node, cache(lambda: openapi_document(ROUTES))
     app.router.redirect_slashes = False
 
     async def on_raw_path(scope: Scope, receive: Receive, send: Send) -> None:
         await app({**scope, "path": scope["raw_path"].decode("latin-1")}, receive, send)
 
     return on_raw_path
-
-
-def _node_routes(routes: Routes, node: HttpNode) -> None:
-    document = cache(lambda: openapi_document(routes))
-
-    @routes.add("GET /livez")
-    async def livez() -> object:
-        """Liveness probe: 200 while the process answers."""
-        return {"live": True}
-
-    @routes.add("GET /readyz", other_statuses={503: "Not ready; `reasons` says why."})
-    async def readyz(request: Request) -> object:
-        """Readiness probe: 200 if the node can serve, else 503."""
-        reasons = node.ready_reasons()
-        shown = {"ready": not reasons, "reasons": reasons, "recovering": node.coordination.recovering}
-        # No reason to be unready: load balancers would drop every node of the region.
-        shown["recovering_from"] = node.health.recovering_from()
-        # HAProxy takes a 404 to mean: send no new clients, but leave the present ones alone.
-        if node.state == "draining" and request.query_params.get("draining") == "404":
-            return json_response(shown, 404)
-        return json_response(shown, 503 if reasons else 200)
-
-    @routes.add("GET /metrics", response=str, media_type="text/plain")
-    async def scrape() -> object:
-        """Get the metrics in the Prometheus text format."""
-        return Response(metrics.render(node), media_type=metrics.CONTENT_TYPE)
-
-    @routes.add("GET /openapi.json")
-    async def openapi() -> object:
-        """Get the OpenAPI document of these routes."""
-        return document()
-
-    @routes.add("GET /v1/status")
-    async def status() -> object:
-        """Get the state of this node and of its peers."""
-        return node.status()
 
 
 async def _http_error(request: Request, error: Exception) -> Response:

@@ -18,9 +18,9 @@ from everwrite.server.commands.auth.policy import denial_text
 from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.common.util.callers import CALLER, http_caller
 from everwrite.server.services.web.bodies import error_response
-from everwrite.server.services.web.data.execution import OPERATIONS
-from everwrite.server.services.web.data.operations import KEY
 from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.route_table import ROUTES
+from everwrite.server.services.web.routing import ADMIN, AUTHORIZE_KEY, CREDENTIAL_KEY, USER_KEY
 from everwrite.server.services.web.transport.adapter import CERTIFIED_KEY
 
 if TYPE_CHECKING:
@@ -30,72 +30,11 @@ if TYPE_CHECKING:
     from everwrite.server.services.admin.access import Access
     from everwrite.server.services.web.origins import Origins
 
-__all__ = [
-    "AUTHORIZE_KEY",
-    "CREDENTIAL_KEY",
-    "ISOLATION",
-    "OPEN",
-    "RULES",
-    "USER_KEY",
-    "Guard",
-    "command_of",
-    "rule_of",
-]
+__all__ = ["ISOLATION", "RULES", "Guard", "command_of"]
 
-OPEN: Final = ()
-ADMIN: Final = (b"EW.ADMIN",)
-STATUS: Final = (b"INFO",)
-# In the scope of an authorized request: its user, the credential that `Logins.verify` returned, and
-# `authorize(user, command)`, which raises `ApiError`.
-USER_KEY: Final = "everwrite.user"
-CREDENTIAL_KEY: Final = "everwrite.credential"
-AUTHORIZE_KEY: Final = "everwrite.authorize"
-
-# The command that stands for each route. A route without a rule needs ADMIN.
-RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
-    ("GET", "/livez"): OPEN,
-    ("GET", "/readyz"): OPEN,
-    ("GET", "/openapi.json"): STATUS,
-    **{(each.method, re.sub("{.*?}", "{}", each.path)): each.right for each in OPERATIONS},
-    ("GET", "/v1/keys"): (b"SCAN", b"0"),
-    ("GET", "/v1/keys/{}/why"): (b"EW.WHY", KEY),
-    ("GET", "/v1/conflicts"): (b"EW.CONFLICTS",),
-    ("GET", "/v1/conflicts/{}"): (b"EW.CONFLICTS",),
-    ("POST", "/v1/conflicts/{}/restore"): (b"EW.CONFLICTS",),  # its handler also checks the write
-    ("GET", "/v1/regions/missed"): (b"EW.CONFLICTS",),
-    ("GET", "/v1/changes"): (b"EW.CHANGES",),  # its handler also checks each key
-    ("GET", "/metrics"): STATUS,
-    **{("GET", path): STATUS for path in ("/", "/dashboard/{}", "/v1/cluster", "/v1/cluster/history", "/v1/lab")},
-    ("GET", "/v1/cluster/key"): STATUS,  # its handler also checks EW.WHY of the key
-    ("GET", "/v1/cluster/slow-log"): (b"SLOWLOG", b"GET"),
-    ("GET", "/v1/cluster/stalls"): (b"LATENCY", b"LATEST"),
-    **{("GET", f"/v1/cluster/{path}"): (b"SCAN", b"0") for path in ("hot-keys", "big-keys")},  # and TYPE of each key
-    ("POST", "/v1/cluster/big-keys"): ADMIN,
-    ("POST", "/v1/backup/completed"): ADMIN,
-    ("POST", "/v1/erasures"): ADMIN,  # its handler also requires an unrestricted user
-    **{("GET", f"/v1/erasures{path}"): ADMIN for path in ("", "/progress", "/keys")},
-    ("POST", "/v1/lab"): ADMIN,
-    **{("GET", f"/v1/backup{path}"): ADMIN for path in ("", "/position", "/table", "/log")},
-    **{(method, "/v1/backup/snapshot"): ADMIN for method in ("POST", "DELETE")},
-    **{
-        ("GET", f"/v1/{path}"): STATUS
-        for path in (
-            "status", "health", "listeners", "share", "regions", "regions/drain", "regions/converged",
-            "homes", "homes/ordered", "buckets", "ring", "repair", "weights", "databases", "upgrade", "operations",
-        )
-    },
-    **{("GET", f"/v1/{path}"): ADMIN for path in ("config", "config/history", "databases/unreplicated", "ownership")},
-    **{
-        ("POST", f"/v1/{path}"): ADMIN
-        for path in (
-            "buckets", "config", "config/lead", "share", "homes", "repair", "ring/plan", "ring/apply", "ring/pin",
-            "homes/ordered", "regions/take-over", "regions/hand-back",
-            "regions/expel", "regions/drain", "regions/converged", "regions/fail", "regions/restore", "regions/plan",
-            "databases/take-over", "databases/hand-back", "databases/discard", "upgrade/finalize", "plan",
-            "operations/cancel",
-        )
-    },
-}  # fmt: skip
+# By method and path, in which `{}` stands for each parameter: the words of the right. Other requests need ADMIN.
+RULES: Final = {(each.method, re.sub("{.*?}", "{}", each.path)): tuple(each.right.encode().split()) for each in ROUTES}
+_ADMIN: Final = (ADMIN.encode(),)
 
 _WITH_KEYS: Final = "/v1/keys", "/v1/batch", "/v1/changes"
 # The handlers of these and of `why` check the database of each key that they show. All other routes use database 0.
@@ -114,11 +53,6 @@ ISOLATION: Final = [
 ]
 
 
-def rule_of(method: str, pattern: str) -> tuple[bytes, ...]:
-    """The rule of a route; `pattern` has `{}` for each parameter."""
-    return RULES.get(("GET" if method == "HEAD" else method, pattern), ADMIN)
-
-
 def command_of(method: str, raw_path: bytes) -> tuple[bytes, ...]:
     """The command whose right a request needs; empty if it needs none."""
     segments, key = raw_path.decode("latin-1").split("/"), b""
@@ -128,8 +62,8 @@ def command_of(method: str, raw_path: bytes) -> tuple[bytes, ...]:
         key, segments[3] = unquote_to_bytes(segments[3]), "{}"
         if len(segments) == 6 and (method, "/".join(segments)) not in RULES:
             segments[5] = "{}"  # a field or member
-    rule = rule_of(method, "/".join(segments))
-    return tuple(key if each is KEY else each for each in rule)
+    rule = RULES.get(("GET" if method == "HEAD" else method, "/".join(segments)), _ADMIN)
+    return tuple(key if each == b"{}" else each for each in rule)
 
 
 def _unauthorized(message: str, headers: Mapping[str, str] | None = None) -> Response:
@@ -221,7 +155,7 @@ class Guard:
         scope[USER_KEY], scope[AUTHORIZE_KEY] = user, partial(self.authorize, client=client, database=database)
         # The task serves only this connection.
         CALLER.set(http_caller(client, user) if scope["path"].startswith(_WITH_KEYS) else b"")
-        if command == ADMIN and method not in ("GET", "HEAD"):
+        if command == _ADMIN and method not in ("GET", "HEAD"):
             access.audit.acted(user, client, b"%s %s" % (method.encode(), scope["raw_path"]))
         return None
 

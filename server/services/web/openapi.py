@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import inspect
 import re
-from collections.abc import Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final
 
 import msgspec
-from starlette.routing import BaseRoute, Route
 
 from everwrite.server.common.settings.version import software_version
-from everwrite.server.services.web.guard import OPEN, rule_of
+from everwrite.server.services.web.routing import DeclaredRoute
 from everwrite.server.services.web.specs import UNPARSED, Parameter, Spec
 
-__all__ = ["Endpoint", "endpoints", "openapi_document"]
+__all__ = ["endpoints", "openapi_document"]
 
 _SCHEMAS: Final = "#/components/schemas/{name}"
 _BYTES: Final = {"schema": {"type": "string", "format": "binary"}}
@@ -35,38 +33,21 @@ _ERROR: Final = {
 }
 
 
-class Endpoint(NamedTuple):
-    """One method of a route. `right` is the command that a user must be allowed to run; empty if none."""
-
-    method: str
-    path: str
-    summary: str
-    right: str
-    spec: Spec
+def endpoints(routes: Sequence[DeclaredRoute]) -> list[tuple[str, str, str, str, Spec]]:
+    """The method, path, summary, command of the right, and description of each route."""
+    return [(each.method, each.path_format, each.summary, each.right.partition(" ")[0], each.spec) for each in routes]
 
 
-def endpoints(routes: Iterable[BaseRoute]) -> Iterator[Endpoint]:
-    """The endpoints of some routes, in their order."""
-    for route in routes:
-        if isinstance(route, Route) and route.include_in_schema:
-            summary = (inspect.getdoc(route.endpoint) or "").partition("\n")[0]
-            for method in sorted((route.methods or set()) - {"HEAD"}):
-                rule = rule_of(method, re.sub("{.*?}", "{}", route.path_format))
-                right = "" if rule == OPEN else rule[0].decode()
-                yield Endpoint(method, route.path_format, summary, right, getattr(route.endpoint, "spec", Spec()))
-
-
-def openapi_document(routes: Iterable[BaseRoute]) -> dict[str, Any]:
+def openapi_document(routes: Sequence[DeclaredRoute]) -> dict[str, Any]:
     """The document that /openapi.json serves."""
-    found = list(endpoints(routes))
-    kinds = [kind for each in found for kind in (each.spec.body, each.spec.response) if kind not in (None, bytes)]
+    kinds = [kind for each in routes for kind in (each.spec.body, each.spec.response) if kind not in (None, bytes)]
     schemas, components = msgspec.json.schema_components(
         [Any if kind is object else kind for kind in kinds], ref_template=_SCHEMAS
     )
     schema_of = dict(zip(kinds, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
-    for endpoint in found:
-        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, schema_of)
+    for endpoint in routes:
+        paths.setdefault(endpoint.path_format, {})[endpoint.method.lower()] = _operation(endpoint, schema_of)
     error = {"application/json": {"schema": {"$ref": _SCHEMAS.format(name="Error")}}}
     return {
         "openapi": "3.1.0",
@@ -85,8 +66,8 @@ def openapi_document(routes: Iterable[BaseRoute]) -> dict[str, Any]:
     }
 
 
-def _operation(endpoint: Endpoint, schema_of: dict[Any, Any]) -> dict[str, Any]:
-    method, path, summary, right, spec = endpoint
+def _operation(endpoint: DeclaredRoute, schema_of: dict[Any, Any]) -> dict[str, Any]:
+    method, path, spec = endpoint.method, endpoint.path_format, endpoint.spec
 
     def content(kind: Any, media_type: str) -> dict[str, Any]:
         if kind is bytes:
@@ -103,7 +84,7 @@ def _operation(endpoint: Endpoint, schema_of: dict[Any, Any]) -> dict[str, Any]:
     in_path = [Parameter(name, "Any bytes, percent-encoded.", required=True) for name in re.findall("{(.*?)}", path)]
     shown: dict[str, Any] = {
         "operationId": "_".join([method.lower(), *re.findall(r"[a-z0-9]+", path.removeprefix("/v1"))]),
-        "summary": summary,
+        "summary": endpoint.summary,
         "tags": [path.split("/")[2] if path.startswith("/v1/") else "node"],
         "parameters": [
             {"name": each.name, "in": place, "required": each.required, "description": each.description}
@@ -117,8 +98,8 @@ def _operation(endpoint: Endpoint, schema_of: dict[Any, Any]) -> dict[str, Any]:
         fields = () if spec.body in UNPARSED else msgspec.structs.fields(spec.body)
         required = spec.body is object or any(each.required for each in fields)
         shown["requestBody"] = {"required": required, "content": content(spec.body, "application/json")}
-    if right:
-        shown["description"] = f"Needs the right to run `{right}`."
+    if endpoint.right:
+        shown["description"] = f"Needs the right to run `{endpoint.right.split()[0]}`."
     else:
         shown["security"] = []
     return shown

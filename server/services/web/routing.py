@@ -1,11 +1,12 @@
-"""Declares a route in one place: its method and path, what it accepts and returns, and its handler."""
+"""Declares a route in one place: its method, path and right, what it accepts and returns, and its handler."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Final
 
+from starlette.convertors import Convertor, register_url_convertor
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -13,28 +14,62 @@ from starlette.routing import Route
 from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.specs import Spec, parse_query
 
-__all__ = ["Query", "Routes"]
+__all__ = ["ADMIN", "AUTHORIZE_KEY", "CREDENTIAL_KEY", "OPEN", "STATUS", "USER_KEY", "DeclaredRoute", "Query", "Routes"]
 
 Handler = Callable[..., Awaitable[object]]
 Query = dict[str, Any]
 
+# A right is a command that the user must be allowed to run. In its words, `{}` is the key in the path.
+OPEN: Final = ""
+ADMIN: Final = "EW.ADMIN"
+STATUS: Final = "INFO"
+# In the scope of an authorized request: its user, the credential that `Logins.verify` returned, and
+# `authorize(user, command)`, which raises `ApiError`.
+USER_KEY: Final = "everwrite.user"
+CREDENTIAL_KEY: Final = "everwrite.credential"
+AUTHORIZE_KEY: Final = "everwrite.authorize"
 
-class Routes(list[Route]):
-    """The routes of an application, in the order of their declaration."""
 
-    def add(self, route: str, *, example: str = "", **fields: Any) -> Callable[[Handler], None]:
+class _SegmentConvertor(Convertor[str]):
+    """One path segment, still encoded; the empty one is the empty key."""
+
+    regex = "[^/]*"
+
+    def convert(self, value: str) -> str:
+        return value
+
+    def to_string(self, value: str) -> str:
+        return value
+
+
+register_url_convertor("segment", _SegmentConvertor())
+
+
+class DeclaredRoute(Route):
+    """One method of a route, with its right and its description."""
+
+    def __init__(self, route: str, right: str, spec: Spec, endpoint: Handler, handler: Callable[..., object]) -> None:
+        self.method, path = route.split()
+        super().__init__(path, endpoint, methods=[self.method])
+        self.right, self.spec, self.summary = right, spec, (inspect.getdoc(handler) or "").partition("\n")[0]
+
+
+class Routes(list[DeclaredRoute]):
+    """The routes of a module, in the order of their declaration."""
+
+    def add(self, route: str, right: str = ADMIN, *, example: str = "", **fields: Any) -> Callable[[Handler], None]:
         """Decorate the handler of `route` ("METHOD PATH"), whose `Spec` has these `fields`.
 
-        The handler gets those of `request`, the parsed `query` and the decoded `body` that it has as parameters. It
-        returns a `Response`, or the content of a JSON one. The error for an invalid body shows the `example`.
+        The handler gets those of `node`, `request`, the parsed `query` and the decoded `body` that it has as
+        parameters. It returns a `Response`, or the content of a JSON one. An invalid body's error shows `example`.
         """
-        (method, path), spec = route.split(), Spec(**fields)
+        spec = Spec(**fields)
 
         def decorate(handler: Handler) -> None:
             wanted = inspect.signature(handler).parameters
 
             async def endpoint(request: Request) -> Response:
-                arguments: dict[str, object] = {"request": request}
+                arguments: dict[str, object] = {"node": request.app.state.node, "request": request}
                 if "query" in wanted:
                     arguments["query"] = parse_query(request.scope["query_string"], spec.query)
                 if "body" in wanted:
@@ -42,7 +77,6 @@ class Routes(list[Route]):
                 result = await handler(**{name: arguments[name] for name in wanted})
                 return result if isinstance(result, Response) else json_response(result)
 
-            endpoint.__doc__, vars(endpoint)["spec"] = handler.__doc__, spec
-            self.append(Route(path, endpoint, methods=[method]))
+            self.append(DeclaredRoute(route, right, spec, endpoint, handler))
 
         return decorate

@@ -11,13 +11,14 @@ from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.handlers.internal.rest_commands import batch_failure, batch_keys
 from everwrite.server.commands.resp.decoding import ReplyError
 from everwrite.server.requests.rpc.remote import request_of
-from everwrite.server.services.web.data.operations import Call, Steps, json_reply, operation
+from everwrite.server.services.web.data.operations import Call, Operations, Steps, json_reply
 from everwrite.server.services.web.data.type_operations import score_of
 from everwrite.server.services.web.error_responses import bad_request, error_of
 from everwrite.server.services.web.specs import Base64, binary, raw
 
-__all__ = ["run_batch"]
+__all__ = ["OPERATIONS"]
 
+OPERATIONS: Final = Operations()
 COMMANDS_MAX: Final = 1000
 
 _Words = Annotated[list[str | int | float | Base64], msgspec.Meta(min_length=2)]
@@ -38,7 +39,7 @@ class Results(msgspec.Struct):
     results: list[Any]
 
 
-@operation("POST /v1/batch", "MULTI", body=Batch, response=Results)
+@OPERATIONS.add("POST /v1/batch", "MULTI", body=Batch, response=Results)
 def run_batch(call: Call) -> Steps:
     """Run commands atomically: if one fails, none is applied."""
     commands = [[_word(each) for each in words] for words in call.body.commands]

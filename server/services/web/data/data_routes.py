@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +13,6 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from everwrite.server.commands.types.form_table import BY_NAME
 from everwrite.server.common.settings.consistency import Level
@@ -25,8 +24,7 @@ from everwrite.server.services.web.data.execution import OPERATIONS, TOKEN_HEADE
 from everwrite.server.services.web.data.operations import Operation, json_reply
 from everwrite.server.services.web.data.type_operations import Page
 from everwrite.server.services.web.error_responses import ApiError, bad_request
-from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
-from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.routing import AUTHORIZE_KEY, USER_KEY, DeclaredRoute, Query, Routes
 from everwrite.server.services.web.specs import (
     CONSISTENCY,
     DATABASE,
@@ -45,7 +43,9 @@ from everwrite.util.json_bytes import shown_bytes
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["VALUE_BYTES_MAX", "data_routes"]
+__all__ = ["ROUTES", "VALUE_BYTES_MAX"]
+
+ROUTES = Routes()
 
 VALUE_BYTES_MAX: Final = 64 << 20
 JSON_BYTES_MAX: Final = 16 << 20
@@ -72,54 +72,31 @@ _SCAN_QUERY: Final = (
 )
 
 
-def data_routes(routes: Routes, node: HttpNode) -> None:
-    """Add the routes of /v1/keys and /v1/batch."""
-
-    @routes.add("GET /v1/keys", query=_SCAN_QUERY, response=Page[Binary])
-    async def scan(request: Request, query: Query) -> Response:
-        """List keys in byte order."""
-        prefix, level = query.get("prefix", b""), query.get("consistency")
-        database = node.frontend.key_map.ids[int(query.get("database", 0))]
-        request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"SCAN", b"0"), database=database)
-        if "x-everwrite-dashboard" in request.headers:
-            CALLER.set(INSPECTION)
-        if level is not None and level.of_regions:
-            raise bad_request("a scan reads one region: its consistency is ONE, LOCAL_QUORUM or ALL")
-        keys, last = await node.key_pages.page(
-            prefix,
-            query.get("cursor"),
-            query.get("limit", LIMIT_DEFAULT),
-            query.get("type", ""),
-            level or node.coordination.level_of([prefix]),
-            database,
-        )
-        cursor = None if last is None else "k" + base64.urlsafe_b64encode(last).decode().rstrip("=")
-        return response_of(json_reply(Page([binary(key) for key in keys], cursor)))
-
-    for each in OPERATIONS:
-        routes.append(Route(each.path.replace("}", ":segment}"), _endpoint(node, each), methods=[each.method]))
-
-    @routes.add("GET /v1/keys/{key:segment}/why", query=(DATABASE,))
-    async def why(request: Request, query: Query) -> object:
-        """Explain why a key holds its value."""
-        name, key_map = parse_key(request.path_params["key"].encode("latin-1")), node.frontend.key_map
-        number = int(query.get("database", 0))
-        request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"EW.WHY", name), database=key_map.ids[number])
-        key = key_map.stored(key_map.ids[number], name)
-        result = await node.intake.execute([b"EW.EXPLAIN", key], Level.ONE, None)
-        found = msgspec.msgpack.decode(decoded(result.reply))
-        dot = found["visible"]
-        held_by = {} if dot is None else await node.intake.held_by(key, {dot["origin"]: dot["timestamp"]})
-        shown = presentable(found | {"key": name}, node.origin_names())
-        assert isinstance(shown, dict)
-        rules = key_rules(node.planner.rules(), number, name, node.planner.region, node.orders.rule_of(number, name))
-        shown |= {"database": number, "rules": rules}
-        return shown | {"policy": node.policies.policy_of(key).name, "held_by": held_by}
+@ROUTES.add("GET /v1/keys", "SCAN 0", query=_SCAN_QUERY, response=Page[Binary])
+async def scan(node: HttpNode, request: Request, query: Query) -> Response:
+    """List keys in byte order."""
+    prefix, level = query.get("prefix", b""), query.get("consistency")
+    database = node.frontend.key_map.ids[int(query.get("database", 0))]
+    request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"SCAN", b"0"), database=database)
+    if "x-everwrite-dashboard" in request.headers:
+        CALLER.set(INSPECTION)
+    if level is not None and level.of_regions:
+        raise bad_request("a scan reads one region: its consistency is ONE, LOCAL_QUORUM or ALL")
+    keys, last = await node.key_pages.page(
+        prefix,
+        query.get("cursor"),
+        query.get("limit", LIMIT_DEFAULT),
+        query.get("type", ""),
+        level or node.coordination.level_of([prefix]),
+        database,
+    )
+    cursor = None if last is None else "k" + base64.urlsafe_b64encode(last).decode().rstrip("=")
+    return response_of(json_reply(Page([binary(key) for key in keys], cursor)))
 
 
-def _endpoint(node: HttpNode, operation: Operation) -> Callable[[Request], Awaitable[Response]]:
+def _route_of(operation: Operation) -> DeclaredRoute:
     async def endpoint(request: Request) -> Response:
-        scope, kind = request.scope, operation.spec.body
+        node, scope, kind = request.app.state.node, request.scope, operation.spec.body
         headers = dict(scope["headers"])
         if TOKEN_HEADER in headers:
             headers[TOKEN_HEADER] = b",".join(value for name, value in scope["headers"] if name == TOKEN_HEADER)
@@ -139,9 +116,29 @@ def _endpoint(node: HttpNode, operation: Operation) -> Callable[[Request], Await
             step = execution.resume_session(result)
         return response_of(step)
 
-    endpoint.__name__, endpoint.__doc__ = operation.handler.__name__, operation.handler.__doc__
-    vars(endpoint)["spec"] = operation.spec
-    return endpoint
+    route = f"{operation.method} {operation.path.replace('}', ':segment}')}"
+    return DeclaredRoute(route, b" ".join(operation.right).decode(), operation.spec, endpoint, operation.handler)
+
+
+ROUTES += map(_route_of, OPERATIONS)
+
+
+@ROUTES.add("GET /v1/keys/{key:segment}/why", "EW.WHY {}", query=(DATABASE,))
+async def why(node: HttpNode, request: Request, query: Query) -> object:
+    """Explain why a key holds its value."""
+    name, key_map = parse_key(request.path_params["key"].encode("latin-1")), node.frontend.key_map
+    number = int(query.get("database", 0))
+    request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], (b"EW.WHY", name), database=key_map.ids[number])
+    key = key_map.stored(key_map.ids[number], name)
+    result = await node.intake.execute([b"EW.EXPLAIN", key], Level.ONE, None)
+    found = msgspec.msgpack.decode(decoded(result.reply))
+    dot = found["visible"]
+    held_by = {} if dot is None else await node.intake.held_by(key, {dot["origin"]: dot["timestamp"]})
+    shown = presentable(found | {"key": name}, node.origin_names())
+    assert isinstance(shown, dict)
+    rules = key_rules(node.planner.rules(), number, name, node.planner.region, node.orders.rule_of(number, name))
+    shown |= {"database": number, "rules": rules}
+    return shown | {"policy": node.policies.policy_of(key).name, "held_by": held_by}
 
 
 async def _read_body(budget: ByteBudget, request: Request, bytes_max: int) -> bytes:

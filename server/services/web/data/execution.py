@@ -18,8 +18,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.requests.deferred.intake import Result
 from everwrite.server.requests.rpc.remote import request_of
-from everwrite.server.services.web.data import json_operations, type_operations, value_operations
-from everwrite.server.services.web.data.batch_operation import run_batch
+from everwrite.server.services.web.data import batch_operation, json_operations, type_operations, value_operations
 from everwrite.server.services.web.data.operations import Call, Command, Operation
 from everwrite.server.services.web.data.value_operations import CONTEXT_HEADER
 from everwrite.server.services.web.error_responses import bad_request, error_of, response_to
@@ -39,7 +38,8 @@ __all__ = [
     "decoded",
 ]
 
-OPERATIONS: Final = (*value_operations.OPERATIONS, *type_operations.OPERATIONS, *json_operations.OPERATIONS, run_batch)
+_MODULES: Final = value_operations, type_operations, json_operations, batch_operation
+OPERATIONS: Final = tuple(operation for module in _MODULES for operation in module.OPERATIONS)
 TOKEN_HEADER: Final = b"x-everwrite-token"
 IDEMPOTENCY_KEY_BYTES_MAX: Final = 255
 # Hashing more would hold up other requests. At SERIAL, where preconditions need the tag, there is no limit.

@@ -7,13 +7,14 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from everwrite.client.json_views import SET_OPTIONS, json_path
-from everwrite.server.services.web.data.operations import Call, Steps, json_reply, no_content, operation
+from everwrite.server.services.web.data.operations import Call, Operations, Steps, json_reply, no_content
 from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.specs import LIMIT_MAX, Parameter, choice
 from everwrite.server.services.web.transport.text import JSON_TYPE, Reply
 
 __all__ = ["OPERATIONS"]
 
+OPERATIONS: Final = Operations()
 _Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 
@@ -79,7 +80,7 @@ def _no_parent() -> ApiError:
     return ApiError(404, "not_found", "the path's parent does not exist, or is no object; nothing was done")
 
 
-@operation("GET /v1/keys/{key}/json", "JSON.GET {}", query=[_PATH], response=object)
+@OPERATIONS.add("GET /v1/keys/{key}/json", "JSON.GET {}", query=[_PATH], response=object)
 def get_document(call: Call) -> Steps:
     """Read a JSON document, or with `path` an array of the matches."""
     text = yield b"JSON.GET", call.key, call.query.get("path", b".")
@@ -88,7 +89,7 @@ def get_document(call: Call) -> Steps:
     return Reply(200, [JSON_TYPE], text + b"\n")
 
 
-@operation("PUT /v1/keys/{key}/json", "JSON.SET {} $ 0", query=[_PATH, _CONDITION], body=object)
+@OPERATIONS.add("PUT /v1/keys/{key}/json", "JSON.SET {} $ 0", query=[_PATH, _CONDITION], body=object)
 def put_document(call: Call) -> Steps:
     """Write a JSON document, or the value at a path."""
     condition = call.query.get("condition")
@@ -100,7 +101,7 @@ def put_document(call: Call) -> Steps:
     raise ApiError(412, "precondition_failed", f"the path {cause}; nothing was done")
 
 
-@operation("PATCH /v1/keys/{key}/json", "JSON.MERGE {} $ 0", query=[_PATH], body=object)
+@OPERATIONS.add("PATCH /v1/keys/{key}/json", "JSON.MERGE {} $ 0", query=[_PATH], body=object)
 def patch_document(call: Call) -> Steps:
     """Apply a JSON merge patch (RFC 7396) to a document, or at a path."""
     if (yield b"JSON.MERGE", call.key, _path(call), call.body) is None:
@@ -108,14 +109,14 @@ def patch_document(call: Call) -> Steps:
     return no_content()
 
 
-@operation("DELETE /v1/keys/{key}/json", "JSON.DEL {}", query=[_PATH])
+@OPERATIONS.add("DELETE /v1/keys/{key}/json", "JSON.DEL {}", query=[_PATH])
 def delete_document(call: Call) -> Steps:
     """Delete a JSON document, or the matches of a path."""
     yield b"JSON.DEL", call.key, _path(call)
     return no_content()
 
 
-@operation(
+@OPERATIONS.add(
     "POST /v1/keys/{key}/json/increment", "JSON.NUMINCRBY {} $ 1", query=[_PATH], body=NumberIncrement, response=Numbers
 )
 def increment_numbers(call: Call) -> Steps:
@@ -123,7 +124,7 @@ def increment_numbers(call: Call) -> Steps:
     return json_reply(Numbers((yield b"JSON.NUMINCRBY", call.key, _path(call), msgspec.json.encode(call.body.by))))
 
 
-@operation(
+@OPERATIONS.add(
     "POST /v1/keys/{key}/json/insert", "JSON.ARRAPPEND {} $ 0", query=[_PATH], body=ArrayInsert, response=Lengths
 )
 def insert_items(call: Call) -> Steps:
@@ -136,13 +137,8 @@ def insert_items(call: Call) -> Steps:
     return json_reply(Lengths((yield command)))
 
 
-@operation("POST /v1/keys/{key}/json/pop", "JSON.ARRPOP {}", query=[_PATH], body=ArrayPop, response=Items)
+@OPERATIONS.add("POST /v1/keys/{key}/json/pop", "JSON.ARRPOP {}", query=[_PATH], body=ArrayPop, response=Items)
 def pop_items(call: Call) -> Steps:
     """Remove and return an item of arrays in a JSON document."""
     texts = yield b"JSON.ARRPOP", call.key, _path(call), b"%d" % call.body.index
     return json_reply(Items([msgspec.Raw(text) for text in texts if text is not None]))
-
-
-OPERATIONS: Final = (
-    get_document, put_document, patch_document, delete_document, increment_numbers, insert_items, pop_items,
-)  # fmt: skip

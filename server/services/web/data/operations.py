@@ -23,10 +23,10 @@ __all__ = [
     "Call",
     "Command",
     "Operation",
+    "Operations",
     "Steps",
     "json_reply",
     "no_content",
-    "operation",
     "raw_reply",
 ]
 
@@ -80,28 +80,37 @@ class Operation:
     handler: Callable[[Call], Steps]
 
 
-def operation(
-    route: str,
-    right: str,
-    *,
-    query: Sequence[Parameter] = (),
-    headers: Sequence[Parameter] = (),
-    body: Any = None,
-    response: Any = None,
-    other_statuses: Mapping[int, str] | None = None,
-) -> Callable[[Callable[[Call], Steps]], Operation]:
-    """Make a handler the operation `route` ("METHOD PATH"). In the words of `right`, `{}` is the key."""
-    method, path = route.split()
-    reads = method == "GET"
-    spec = Spec(
-        [*query, CONSISTENCY, *([_MAX_STALENESS] if reads else [])],
-        [*headers, _TOKEN, _IF_NONE_MATCH if reads else _IDEMPOTENCY_KEY],
-        body,
-        response,
-        other_statuses={**(other_statuses or {}), **({304: "The entity tag matches."} if reads else {})},
-    )
-    words = tuple(KEY if word == KEY else word for word in right.encode().split())
-    return lambda handler: Operation(method, path, words, spec, handler)
+class Operations(list[Operation]):
+    """The operations of a module, in the order of their declaration."""
+
+    def add(
+        self,
+        route: str,
+        right: str,
+        *,
+        query: Sequence[Parameter] = (),
+        headers: Sequence[Parameter] = (),
+        body: Any = None,
+        response: Any = None,
+        other_statuses: Mapping[int, str] | None = None,
+    ) -> Callable[[Callable[[Call], Steps]], Operation]:
+        """Make a handler the operation `route` ("METHOD PATH"). In the words of `right`, `{}` is the key."""
+        method, path = route.split()
+        reads = method == "GET"
+        spec = Spec(
+            [*query, CONSISTENCY, *([_MAX_STALENESS] if reads else [])],
+            [*headers, _TOKEN, _IF_NONE_MATCH if reads else _IDEMPOTENCY_KEY],
+            body,
+            response,
+            other_statuses={**(other_statuses or {}), **({304: "The entity tag matches."} if reads else {})},
+        )
+        words = tuple(KEY if word == KEY else word for word in right.encode().split())
+
+        def declare(handler: Callable[[Call], Steps]) -> Operation:
+            self.append(Operation(method, path, words, spec, handler))
+            return self[-1]
+
+        return declare
 
 
 def json_reply(content: object) -> Reply:

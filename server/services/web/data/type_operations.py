@@ -8,12 +8,13 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from everwrite.server.services.web.data.operations import Call, Steps, json_reply, no_content, operation, raw_reply
+from everwrite.server.services.web.data.operations import Call, Operations, Steps, json_reply, no_content, raw_reply
 from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.specs import LIMIT, LIMIT_DEFAULT, LIMIT_MAX, Binary, Parameter, binary, raw, switch
 
 __all__ = ["OPERATIONS", "Page", "Score", "score_of"]
 
+OPERATIONS: Final = Operations()
 _SOME: Final = msgspec.Meta(min_length=1, max_length=LIMIT_MAX)
 # JSON has no infinities.
 Score = float | Literal["inf", "-inf"]
@@ -203,26 +204,26 @@ def _missing(what: str) -> ApiError:
     return ApiError(404, "not_found", f"there is no such {what}")
 
 
-@operation("POST /v1/keys/{key}/counter", "INCRBY {} 1", body=Increment, response=Counter)
+@OPERATIONS.add("POST /v1/keys/{key}/counter", "INCRBY {} 1", body=Increment, response=Counter)
 def increment(call: Call) -> Steps:
     """Increment a counter."""
     return json_reply(Counter((yield b"INCRBY", call.key, b"%d" % call.body.by)))
 
 
-@operation("GET /v1/keys/{key}/hash", "HSCAN {} 0", query=_PAGING, response=Page[Field])
+@OPERATIONS.add("GET /v1/keys/{key}/hash", "HSCAN {} 0", query=_PAGING, response=Page[Field])
 def list_fields(call: Call) -> Steps:
     """List the fields of a hash."""
     cursor, flat = yield _scan(call, b"HSCAN")
     return json_reply(_scanned(_fields(flat), cursor))
 
 
-@operation("POST /v1/keys/{key}/hash", "HSET {} field value", body=Fields, response=Added)
+@OPERATIONS.add("POST /v1/keys/{key}/hash", "HSET {} field value", body=Fields, response=Added)
 def set_fields(call: Call) -> Steps:
     """Set fields of a hash."""
     return json_reply(Added((yield b"HSET", call.key, *_flat(call.body))))
 
 
-@operation("GET /v1/keys/{key}/hash/{field}", "HGET {} field", response=bytes)
+@OPERATIONS.add("GET /v1/keys/{key}/hash/{field}", "HGET {} field", response=bytes)
 def get_field(call: Call) -> Steps:
     """Read a field of a hash."""
     value = yield b"HGET", call.key, call.name
@@ -231,34 +232,34 @@ def get_field(call: Call) -> Steps:
     return raw_reply(value)
 
 
-@operation("PUT /v1/keys/{key}/hash/{field}", "HSET {} field value", body=bytes)
+@OPERATIONS.add("PUT /v1/keys/{key}/hash/{field}", "HSET {} field value", body=bytes)
 def put_field(call: Call) -> Steps:
     """Write a field of a hash."""
     yield b"HSET", call.key, call.name, call.body
     return no_content()
 
 
-@operation("DELETE /v1/keys/{key}/hash/{field}", "HDEL {} field")
+@OPERATIONS.add("DELETE /v1/keys/{key}/hash/{field}", "HDEL {} field")
 def delete_field(call: Call) -> Steps:
     """Delete a field of a hash."""
     yield b"HDEL", call.key, call.name
     return no_content()
 
 
-@operation("GET /v1/keys/{key}/set", "SSCAN {} 0", query=_PAGING, response=Page[Binary])
+@OPERATIONS.add("GET /v1/keys/{key}/set", "SSCAN {} 0", query=_PAGING, response=Page[Binary])
 def list_members(call: Call) -> Steps:
     """List the members of a set."""
     cursor, members = yield _scan(call, b"SSCAN")
     return json_reply(_scanned([binary(member) for member in members], cursor))
 
 
-@operation("POST /v1/keys/{key}/set", "SADD {} member", body=Members, response=Added)
+@OPERATIONS.add("POST /v1/keys/{key}/set", "SADD {} member", body=Members, response=Added)
 def add_members(call: Call) -> Steps:
     """Add members to a set."""
     return json_reply(Added((yield b"SADD", call.key, *map(raw, call.body.members))))
 
 
-@operation("GET /v1/keys/{key}/set/{member}", "SISMEMBER {} member")
+@OPERATIONS.add("GET /v1/keys/{key}/set/{member}", "SISMEMBER {} member")
 def has_member(call: Call) -> Steps:
     """Test for a member of a set: 204 or 404."""
     if not (yield b"SISMEMBER", call.key, call.name):
@@ -266,21 +267,21 @@ def has_member(call: Call) -> Steps:
     return no_content()
 
 
-@operation("PUT /v1/keys/{key}/set/{member}", "SADD {} member")
+@OPERATIONS.add("PUT /v1/keys/{key}/set/{member}", "SADD {} member")
 def put_member(call: Call) -> Steps:
     """Add one member to a set."""
     yield b"SADD", call.key, call.name
     return no_content()
 
 
-@operation("DELETE /v1/keys/{key}/set/{member}", "SREM {} member")
+@OPERATIONS.add("DELETE /v1/keys/{key}/set/{member}", "SREM {} member")
 def delete_member(call: Call) -> Steps:
     """Remove a member from a set."""
     yield b"SREM", call.key, call.name
     return no_content()
 
 
-@operation("GET /v1/keys/{key}/zset", "ZRANGE {} 0 0", query=[*_BY_SCORE, *_PAGING], response=Page[ScoredMember])
+@OPERATIONS.add("GET /v1/keys/{key}/zset", "ZRANGE {} 0 0", query=[*_BY_SCORE, *_PAGING], response=Page[ScoredMember])
 def list_scores(call: Call) -> Steps:
     """List the members of a sorted set by score."""
     offset, limit = _window(call)
@@ -291,14 +292,14 @@ def list_scores(call: Call) -> Steps:
     return json_reply(_windowed(members, offset, limit))
 
 
-@operation("POST /v1/keys/{key}/zset", "ZADD {} 0 member", body=ScoredMembers, response=Added)
+@OPERATIONS.add("POST /v1/keys/{key}/zset", "ZADD {} 0 member", body=ScoredMembers, response=Added)
 def set_scores(call: Call) -> Steps:
     """Add members to a sorted set, or change their scores."""
     words = [word for each in call.body.members for word in (str(each.score).encode(), raw(each.member))]
     return json_reply(Added((yield b"ZADD", call.key, *words)))
 
 
-@operation("GET /v1/keys/{key}/zset/{member}", "ZSCORE {} member", response=ScoredMember)
+@OPERATIONS.add("GET /v1/keys/{key}/zset/{member}", "ZSCORE {} member", response=ScoredMember)
 def get_score(call: Call) -> Steps:
     """Get the score of a member of a sorted set."""
     score = yield b"ZSCORE", call.key, call.name
@@ -307,14 +308,14 @@ def get_score(call: Call) -> Steps:
     return json_reply(ScoredMember(binary(call.name), score_of(score)))
 
 
-@operation("DELETE /v1/keys/{key}/zset/{member}", "ZREM {} member")
+@OPERATIONS.add("DELETE /v1/keys/{key}/zset/{member}", "ZREM {} member")
 def delete_score(call: Call) -> Steps:
     """Remove a member from a sorted set."""
     yield b"ZREM", call.key, call.name
     return no_content()
 
 
-@operation("GET /v1/keys/{key}/list", "LRANGE {} 0 0", query=_PAGING, response=Page[Binary])
+@OPERATIONS.add("GET /v1/keys/{key}/list", "LRANGE {} 0 0", query=_PAGING, response=Page[Binary])
 def list_values(call: Call) -> Steps:
     """Read a list from the left."""
     offset, limit = _window(call)
@@ -322,7 +323,7 @@ def list_values(call: Call) -> Steps:
     return json_reply(_windowed([binary(value) for value in values], offset, limit))
 
 
-@operation("POST /v1/keys/{key}/list", "RPUSH {} value", body=Push, response=Length)
+@OPERATIONS.add("POST /v1/keys/{key}/list", "RPUSH {} value", body=Push, response=Length)
 def push(call: Call) -> Steps:
     """Push values onto a list."""
     command = b"LPUSH" if call.body.side == "left" else b"RPUSH", call.key, *map(raw, call.body.values)
@@ -330,7 +331,7 @@ def push(call: Call) -> Steps:
     return json_reply(Length((yield command)))
 
 
-@operation("POST /v1/keys/{key}/list/pop", "LPOP {}", body=Pop, response=Values)
+@OPERATIONS.add("POST /v1/keys/{key}/list/pop", "LPOP {}", body=Pop, response=Values)
 def pop(call: Call) -> Steps:
     """Remove and return values from one end of a list."""
     command = b"LPOP" if call.body.side == "left" else b"RPOP", call.key, b"%d" % call.body.count
@@ -338,7 +339,7 @@ def pop(call: Call) -> Steps:
     return json_reply(Values([binary(value) for value in (yield command) or ()]))
 
 
-@operation(
+@OPERATIONS.add(
     "GET /v1/keys/{key}/stream",
     "XRANGE {} - +",
     query=[_cursor("[0-9]{1,20}-[0-9]{1,20}"), LIMIT],
@@ -353,32 +354,32 @@ def list_entries(call: Call) -> Steps:
     return json_reply(Page(entries, entries[-1].id if len(found) > limit else None))
 
 
-@operation("POST /v1/keys/{key}/stream", "XADD {} * field value", body=Fields, response=EntryId)
+@OPERATIONS.add("POST /v1/keys/{key}/stream", "XADD {} * field value", body=Fields, response=EntryId)
 def add_entry(call: Call) -> Steps:
     """Append an entry to a stream."""
     return json_reply(EntryId((yield b"XADD", call.key, b"*", *_flat(call.body)).decode()))
 
 
-@operation("GET /v1/keys/{key}/hyperloglog", "PFCOUNT {}", response=Count)
+@OPERATIONS.add("GET /v1/keys/{key}/hyperloglog", "PFCOUNT {}", response=Count)
 def count_distinct(call: Call) -> Steps:
     """Estimate the number of distinct members of a HyperLogLog."""
     return json_reply(Count((yield b"PFCOUNT", call.key)))
 
 
-@operation("POST /v1/keys/{key}/hyperloglog", "PFADD {} member", body=Members)
+@OPERATIONS.add("POST /v1/keys/{key}/hyperloglog", "PFADD {} member", body=Members)
 def add_distinct(call: Call) -> Steps:
     """Add members to a HyperLogLog."""
     yield b"PFADD", call.key, *map(raw, call.body.members)
     return no_content()
 
 
-@operation("GET /v1/keys/{key}/bloom", "BF.CARD {}", response=Count)
+@OPERATIONS.add("GET /v1/keys/{key}/bloom", "BF.CARD {}", response=Count)
 def count_filtered(call: Call) -> Steps:
     """Count the members of a Bloom filter."""
     return json_reply(Count((yield b"BF.CARD", call.key)))
 
 
-@operation("PUT /v1/keys/{key}/bloom", "BF.RESERVE {} 0.01 100", body=Reservation)
+@OPERATIONS.add("PUT /v1/keys/{key}/bloom", "BF.RESERVE {} 0.01 100", body=Reservation)
 def reserve_filter(call: Call) -> Steps:
     """Create an empty Bloom filter."""
     body = call.body
@@ -386,7 +387,7 @@ def reserve_filter(call: Call) -> Steps:
     return no_content()
 
 
-@operation("POST /v1/keys/{key}/bloom", "BF.MADD {} member", body=Members, response=NewMembers)
+@OPERATIONS.add("POST /v1/keys/{key}/bloom", "BF.MADD {} member", body=Members, response=NewMembers)
 def add_filtered(call: Call) -> Steps:
     """Add members to a Bloom filter. One that does not scale takes those that fit, and then answers 409."""
     replies = yield b"BF.MADD", call.key, *map(raw, call.body.members)
@@ -395,21 +396,9 @@ def add_filtered(call: Call) -> Steps:
     return json_reply(NewMembers([*map(bool, replies)]))
 
 
-@operation("GET /v1/keys/{key}/bloom/{member}", "BF.EXISTS {} member")
+@OPERATIONS.add("GET /v1/keys/{key}/bloom/{member}", "BF.EXISTS {} member")
 def has_filtered(call: Call) -> Steps:
     """Test for a member of a Bloom filter: 204 if it may have been added, or 404."""
     if not (yield b"BF.EXISTS", call.key, call.name):
         raise _missing("member")
     return no_content()
-
-
-OPERATIONS: Final = (
-    increment,
-    list_fields, set_fields, get_field, put_field, delete_field,
-    list_members, add_members, has_member, put_member, delete_member,
-    list_scores, set_scores, get_score, delete_score,
-    list_values, push, pop,
-    list_entries, add_entry,
-    count_distinct, add_distinct,
-    count_filtered, reserve_filter, add_filtered, has_filtered,
-)  # fmt: skip

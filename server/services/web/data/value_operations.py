@@ -14,10 +14,10 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.services.web.data.operations import (
     Call,
     Command,
+    Operations,
     Steps,
     json_reply,
     no_content,
-    operation,
     raw_reply,
 )
 from everwrite.server.services.web.error_responses import ApiError, bad_request
@@ -28,6 +28,7 @@ from everwrite.util.json_bytes import shown_bytes
 
 __all__ = ["CONTEXT_HEADER", "OPERATIONS", "TTL_SECONDS_MAX"]
 
+OPERATIONS: Final = Operations()
 TTL_SECONDS_MAX: Final = 100 * 365 * 86400
 CONTEXT_HEADER: Final = b"x-everwrite-context"
 # How often a GET starts over because the key changed between its commands.
@@ -65,7 +66,7 @@ class NewTtl(msgspec.Struct, forbid_unknown_fields=True):
     ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=TTL_SECONDS_MAX * 1000)]
 
 
-@operation(
+@OPERATIONS.add(
     "GET /v1/keys/{key}", "GET {}", response=bytes, other_statuses={300: "The key has siblings, listed as JSON."}
 )
 def get_value(call: Call) -> Steps:
@@ -114,7 +115,7 @@ def _without_value(call: Call, error: WrongTypeError) -> Generator[Command, Any,
     return Reply(300, [*headers, (CONTEXT_HEADER, found[b"context"])], body)
 
 
-@operation(
+@OPERATIONS.add(
     "PUT /v1/keys/{key}",
     "SET {} value",
     query=[_TTL, _TYPE, _REPLACE],
@@ -177,7 +178,7 @@ def _reinstate(call: Call) -> Steps:
     return no_content()
 
 
-@operation("DELETE /v1/keys/{key}", "DEL {}", headers=[_IF_MATCH])
+@OPERATIONS.add("DELETE /v1/keys/{key}", "DEL {}", headers=[_IF_MATCH])
 def delete_key(call: Call) -> Steps:
     """Delete a key of any type."""
     if call.level is not Level.SERIAL:
@@ -222,7 +223,7 @@ def _matching_value(call: Call) -> Generator[Command, Any, bytes]:
     return value
 
 
-@operation("GET /v1/keys/{key}/type", "TYPE {}", response=KeyType)
+@OPERATIONS.add("GET /v1/keys/{key}/type", "TYPE {}", response=KeyType)
 def get_type(call: Call) -> Steps:
     """Get the type of a key."""
     kind = yield b"TYPE", call.key
@@ -231,7 +232,7 @@ def get_type(call: Call) -> Steps:
     return json_reply(KeyType(kind.decode()))
 
 
-@operation("GET /v1/keys/{key}/ttl", "PTTL {}", response=Ttl)
+@OPERATIONS.add("GET /v1/keys/{key}/ttl", "PTTL {}", response=Ttl)
 def get_ttl(call: Call) -> Steps:
     """Get the time to live of a key."""
     ttl_ms = yield b"PTTL", call.key
@@ -240,7 +241,7 @@ def get_ttl(call: Call) -> Steps:
     return json_reply(Ttl(None if ttl_ms < 0 else ttl_ms))
 
 
-@operation("PUT /v1/keys/{key}/ttl", "PEXPIRE {} 1", body=NewTtl)
+@OPERATIONS.add("PUT /v1/keys/{key}/ttl", "PEXPIRE {} 1", body=NewTtl)
 def put_ttl(call: Call) -> Steps:
     """Set the time to live of a key."""
     if not (yield b"PEXPIRE", call.key, b"%d" % call.body.ttl_ms):
@@ -248,7 +249,7 @@ def put_ttl(call: Call) -> Steps:
     return no_content()
 
 
-@operation("DELETE /v1/keys/{key}/ttl", "PERSIST {}")
+@OPERATIONS.add("DELETE /v1/keys/{key}/ttl", "PERSIST {}")
 def delete_ttl(call: Call) -> Steps:
     """Remove the time to live of a key."""
     yield b"PERSIST", call.key
@@ -261,6 +262,3 @@ def _no_key() -> ApiError:
 
 def _precondition_failed() -> ApiError:
     return ApiError(412, "precondition_failed", "the key holds something else; nothing was done")
-
-
-OPERATIONS: Final = (get_value, put_value, delete_key, get_type, get_ttl, put_ttl, delete_ttl)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -17,13 +16,12 @@ from everwrite.server.common.settings.instance_settings import SECTION
 from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.services.web.bodies import error_response, json_response
-from everwrite.server.services.web.guard import USER_KEY
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, USER_KEY, Routes
 
 if TYPE_CHECKING:
-    from everwrite.server.control.config_sync.config_agent import ConfigAgent
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["config_routes"]
+ROUTES = Routes()
 
 
 class ConfigChange(msgspec.Struct, forbid_unknown_fields=True):
@@ -53,57 +51,60 @@ class ConfigLeader(msgspec.Struct, forbid_unknown_fields=True):
     force: bool = False
 
 
-def config_routes(routes: Routes, host: ConfigAgent, audit: Callable[[bytes, str, bytes], object]) -> None:
-    """Add the routes of /v1/config, and /v1/weights: the part that name servers read without an admin right."""
+@ROUTES.add("GET /v1/config")
+async def show(node: HttpNode) -> object:
+    """Get the cluster-wide configuration."""
+    return _with_voters(node.configuration.document)
 
-    @routes.add("GET /v1/config")
-    async def show() -> object:
-        """Get the cluster-wide configuration."""
-        return _with_voters(host.document)
 
-    @routes.add("GET /v1/weights")
-    async def weights() -> object:
-        """Get the weights of the regions."""
-        shown = _shown(host.document)
-        regions = shown["settings"].get("regions", {})
-        found = {
-            name: {"weight": each["weight"]}
-            for name, each in regions.items()
-            if isinstance(each, dict) and "weight" in each
-        }
-        return shown | {"settings": {"regions": found}}
+@ROUTES.add("GET /v1/weights", STATUS)
+async def weights(node: HttpNode) -> object:
+    """Get the weights of the regions."""
+    shown = _shown(node.configuration.document)
+    regions = shown["settings"].get("regions", {})
+    found = {
+        name: {"weight": each["weight"]}
+        for name, each in regions.items()
+        if isinstance(each, dict) and "weight" in each
+    }
+    return shown | {"settings": {"regions": found}}
 
-    @routes.add("GET /v1/config/history")
-    async def history() -> object:
-        """List the versions of the configuration."""
-        return [
-            {"version": each.version, "at_ms": each.at_ms, "by": each.by, "settings": nested(each.settings)}
-            for each in host.document.history
-        ]
 
-    @routes.add("POST /v1/config", body=ConfigChange, example='{"changes": {"regions.apac.weight": 0.5}, "expect": 3}')
-    async def change(request: Request, body: ConfigChange) -> object:
-        """Change the cluster-wide configuration."""
-        before = host.document.settings
-        response = await _answer(body.wish())
-        user, client = request.scope.get(USER_KEY, b""), ":".join(map(str, request.client or ()))
-        for path, old, new in differences(before, host.document.settings) if response.status_code == 200 else ():
-            if is_residency(path):
-                audit(user, client, f"RESIDENCY {path}={new or ''} (was {old or 'unset'})".encode())
-        return response
+@ROUTES.add("GET /v1/config/history")
+async def history(node: HttpNode) -> object:
+    """List the versions of the configuration."""
+    return [
+        {"version": each.version, "at_ms": each.at_ms, "by": each.by, "settings": nested(each.settings)}
+        for each in node.configuration.document.history
+    ]
 
-    @routes.add("POST /v1/config/lead", body=ConfigLeader, example='{"region": "apac"}')
-    async def lead(body: ConfigLeader) -> object:
-        """Make another region the configuration leader."""
-        if not body.region:
-            raise HTTPException(400, "region is empty: it must name the new leader region")
-        return await _answer(Wish(leader=body.region, forced=body.force))
 
-    async def _answer(wish: Wish) -> Response:
-        try:
-            return json_response(_with_voters(await host.change(wish)))
-        except VersionError as error:
-            return error_response(409, "other_version", str(error), version=host.document.version)
+@ROUTES.add("POST /v1/config", body=ConfigChange, example='{"changes": {"regions.apac.weight": 0.5}, "expect": 3}')
+async def change(node: HttpNode, request: Request, body: ConfigChange) -> object:
+    """Change the cluster-wide configuration."""
+    before = node.configuration.document.settings
+    response = await _answer(node, body.wish())
+    user, client = request.scope.get(USER_KEY, b""), ":".join(map(str, request.client or ()))
+    after = node.configuration.document.settings if response.status_code == 200 else before
+    for path, old, new in differences(before, after):
+        if is_residency(path):
+            node.access.audit.acted(user, client, f"RESIDENCY {path}={new or ''} (was {old or 'unset'})".encode())
+    return response
+
+
+@ROUTES.add("POST /v1/config/lead", body=ConfigLeader, example='{"region": "apac"}')
+async def lead(node: HttpNode, body: ConfigLeader) -> object:
+    """Make another region the configuration leader."""
+    if not body.region:
+        raise HTTPException(400, "region is empty: it must name the new leader region")
+    return await _answer(node, Wish(leader=body.region, forced=body.force))
+
+
+async def _answer(node: HttpNode, wish: Wish) -> Response:
+    try:
+        return json_response(_with_voters(await node.configuration.change(wish)))
+    except VersionError as error:
+        return error_response(409, "other_version", str(error), version=node.configuration.document.version)
 
 
 def _with_voters(document: Document) -> dict[str, Any]:

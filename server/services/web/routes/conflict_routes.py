@@ -20,8 +20,7 @@ from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.services.conflicts.restoring import restore
 from everwrite.server.services.web.data.execution import decoded
 from everwrite.server.services.web.error_responses import ApiError
-from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
-from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.routing import AUTHORIZE_KEY, STATUS, USER_KEY, Query, Routes
 from everwrite.server.services.web.specs import LIMIT, Parameter, choice, moment
 from everwrite.types.table import types_with
 from everwrite.util.json_bytes import shown_bytes
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
     from everwrite.server.services.conflicts.journal import Conflict
     from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["conflict_routes"]
+ROUTES = Routes()
 
 RULES = (*RULE_NAMES.values(), *VOID_RULES)
 
@@ -53,65 +52,67 @@ _FILTERS = (
 )
 
 
-def conflict_routes(routes: Routes, node: HttpNode) -> None:
-    """Add the routes of /v1/buckets and /v1/conflicts."""
-    policies, journal = node.policies, node.journal
+def _shown(node: HttpNode, conflict: Conflict, *, whole: bool = False) -> dict[str, Any]:
+    number = node.frontend.key_map.number_of(conflict.key)
+    database = database_number(database_of(conflict.key)) if number is None else number
+    fields = node.journal.shown(conflict, whole=whole) | {"database": database, "name": client_key(conflict.key)}
+    if whole and conflict.content is not None:
+        fields |= _readable_content(conflict.kind, conflict.content)
+    if number is None:
+        fields["other_region"] = True  # here its name means another key
+    return dict(_presentable(fields, whole=whole))
 
-    def shown(conflict: Conflict, *, whole: bool = False) -> dict[str, Any]:
-        number = node.frontend.key_map.number_of(conflict.key)
-        database = database_number(database_of(conflict.key)) if number is None else number
-        fields = journal.shown(conflict, whole=whole) | {"database": database, "name": client_key(conflict.key)}
-        if whole and conflict.content is not None:
-            fields |= _readable_content(conflict.kind, conflict.content)
-        if number is None:
-            fields["other_region"] = True  # here its name means another key
-        return dict(_presentable(fields, whole=whole))
 
-    def requested(request: Request) -> Conflict:
-        if (found := journal.get(request.path_params["id"])) is None:
-            raise ApiError(404, "not_found", "no conflict with this id is in the journal of this node")
-        return found
+def _requested(node: HttpNode, request: Request) -> Conflict:
+    if (found := node.journal.get(request.path_params["id"])) is None:
+        raise ApiError(404, "not_found", "no conflict with this id is in the journal of this node")
+    return found
 
-    @routes.add("GET /v1/buckets")
-    async def buckets() -> object:
-        """List the buckets that have a conflict policy."""
-        return policies.shown()
 
-    @routes.add("POST /v1/buckets", body=BucketPolicy, example='{"prefix": "orders:", "policy": "siblings"}')
-    async def set_bucket(body: BucketPolicy) -> object:
-        """Set the conflict policy of a bucket."""
-        bucket = f"buckets.{body.prefix}"
-        # Taken out, what some nodes' own configurations say would come back.
-        policy = taken(f"{bucket}.policy", body.policy or NO_POLICY)
-        await node.configuration.change(Wish({f"{bucket}.policy": policy, f"{bucket}.resolver": body.resolver or None}))
-        return policies.shown()
+@ROUTES.add("GET /v1/buckets", STATUS)
+async def buckets(node: HttpNode) -> object:
+    """List the buckets that have a conflict policy."""
+    return node.policies.shown()
 
-    @routes.add("GET /v1/conflicts", query=_FILTERS)
-    async def conflicts(query: Query) -> object:
-        """List the newest entries of this node's conflict journal."""
-        # It may take a while to find none.
-        found = await trio.to_thread.run_sync(partial(journal.find, **query))
-        return [*map(shown, found)]
 
-    @routes.add("GET /v1/conflicts/{id}")
-    async def conflict(request: Request) -> object:
-        """Get one conflict with its whole values."""
-        return shown(requested(request), whole=True)
+@ROUTES.add("POST /v1/buckets", body=BucketPolicy, example='{"prefix": "orders:", "policy": "siblings"}')
+async def set_bucket(node: HttpNode, body: BucketPolicy) -> object:
+    """Set the conflict policy of a bucket."""
+    bucket = f"buckets.{body.prefix}"
+    # Taken out, what some nodes' own configurations say would come back.
+    policy = taken(f"{bucket}.policy", body.policy or NO_POLICY)
+    await node.configuration.change(Wish({f"{bucket}.policy": policy, f"{bucket}.resolver": body.resolver or None}))
+    return node.policies.shown()
 
-    @routes.add("POST /v1/conflicts/{id}/restore")
-    async def restore_conflict(request: Request) -> object:
-        """Write the discarded value again, with its own TTL or else that of the key."""
-        found, key_map = requested(request), node.frontend.key_map
-        if (number := key_map.number_of(found.key)) is None:
-            raise ApiError(409, "other_region", f"the key of {found.id} belongs to another region: restore it there")
-        name, deletes = client_key(found.key), found.kind == "string" and found.loser_value is None
-        command = (b"DEL", name) if deletes else (b"SET", name, b"")
-        request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], command, database=key_map.ids[number])
 
-        async def run(*words: bytes) -> Any:
-            return decoded((await node.intake.execute(words, node.coordination.level_of([found.key]), None)).reply)
+@ROUTES.add("GET /v1/conflicts", "EW.CONFLICTS", query=_FILTERS)
+async def conflicts(node: HttpNode, query: Query) -> object:
+    """List the newest entries of this node's conflict journal."""
+    # It may take a while to find none.
+    found = await trio.to_thread.run_sync(partial(node.journal.find, **query))
+    return [_shown(node, each) for each in found]
 
-        return {"restored": await restore(found, run, node.store.now_ms())}
+
+@ROUTES.add("GET /v1/conflicts/{id}", "EW.CONFLICTS")
+async def conflict(node: HttpNode, request: Request) -> object:
+    """Get one conflict with its whole values."""
+    return _shown(node, _requested(node, request), whole=True)
+
+
+@ROUTES.add("POST /v1/conflicts/{id}/restore", "EW.CONFLICTS")
+async def restore_conflict(node: HttpNode, request: Request) -> object:
+    """Write the discarded value again, with its own TTL or else that of the key."""
+    found, key_map = _requested(node, request), node.frontend.key_map
+    if (number := key_map.number_of(found.key)) is None:
+        raise ApiError(409, "other_region", f"the key of {found.id} belongs to another region: restore it there")
+    name, deletes = client_key(found.key), found.kind == "string" and found.loser_value is None
+    command = (b"DEL", name) if deletes else (b"SET", name, b"")
+    request.scope[AUTHORIZE_KEY](request.scope[USER_KEY], command, database=key_map.ids[number])
+
+    async def run(*words: bytes) -> Any:
+        return decoded((await node.intake.execute(words, node.coordination.level_of([found.key]), None)).reply)
+
+    return {"restored": await restore(found, run, node.store.now_ms())}
 
 
 def _readable_content(kind: str, content: Sequence[tuple[bytes, bytes]]) -> dict[str, object]:

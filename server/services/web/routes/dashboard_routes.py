@@ -11,9 +11,9 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, Routes
 
-__all__ = ["dashboard_routes"]
+ROUTES = Routes()
 
 _MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 _HEADERS: Final = {
@@ -30,18 +30,16 @@ _HEADERS: Final = {
 }
 
 
-def dashboard_routes(routes: Routes) -> None:
-    """Add the routes of the page and its files."""
+@ROUTES.add("GET /", STATUS, response=str, media_type="text/html")
+async def page() -> object:
+    """Open the dashboard."""
+    return _response("index.html")
 
-    @routes.add("GET /", response=str, media_type="text/html")
-    async def page() -> object:
-        """Open the dashboard."""
-        return _response("index.html")
 
-    @routes.add("GET /dashboard/{name}", response=str, media_type="*/*")
-    async def file(request: Request) -> object:
-        """Get a script, style sheet or image of the dashboard."""
-        return _response(request.path_params["name"])
+@ROUTES.add("GET /dashboard/{name}", STATUS, response=str, media_type="*/*")
+async def file(request: Request) -> object:
+    """Get a script, style sheet or image of the dashboard."""
+    return _response(request.path_params["name"])
 
 
 @cache

@@ -14,13 +14,13 @@ from everwrite.server.common.planning.ownership_groups import grouped
 from everwrite.server.control.database_moves.messages import Discard, Order, Show, ShowLate, ShowOwners, Transfer
 from everwrite.server.services.web.bodies import json_response
 from everwrite.server.services.web.error_responses import bad_request
-from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.routing import STATUS, Query, Routes
 from everwrite.server.services.web.specs import Parameter, choice
 
 if TYPE_CHECKING:
-    from everwrite.server.control.database_moves.service import Standby
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["database_routes"]
+ROUTES = Routes()
 
 Number = Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)]
 RegionName = Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
@@ -84,47 +84,50 @@ _RUNNING: Final = {202: "Still running: repeat the request to wait for its resul
 _EXAMPLE: Final = '{"database": 1, "region": "apac"}'
 
 
-def database_routes(routes: Routes, host: Standby) -> None:
-    """Add the routes of /v1/ownership and /v1/databases."""
+async def _answer(node: HttpNode, order: Order, shown: Callable[[Any], object] = lambda result: result) -> Response:
+    if (result := await node.standby.order(order)) is None:
+        return json_response({"running": True}, 202)
+    return json_response(shown(msgspec.json.decode(result)))
 
-    async def answer(order: Order, shown: Callable[[Any], object] = lambda result: result) -> Response:
-        if (result := await host.order(order)) is None:
-            return json_response({"running": True}, 202)
-        return json_response(shown(msgspec.json.decode(result)))
 
-    @routes.add("GET /v1/databases")
-    async def show() -> object:
-        """List the instances of the regional databases, and the databases with writes that were set aside."""
-        return await answer(Show())
+@ROUTES.add("GET /v1/databases", STATUS)
+async def show(node: HttpNode) -> object:
+    """List the instances of the regional databases, and the databases with writes that were set aside."""
+    return await _answer(node, Show())
 
-    @routes.add("GET /v1/ownership", query=_OWNERS, other_statuses=_RUNNING)
-    async def owners(query: Query) -> object:
-        """List each database and bucket with its scope, home, policy, size, limit and unreplicated writes."""
-        order = ShowOwners(query.get("exact") == "true")
-        return await (answer(order, grouped) if query.get("grouped") == "true" else answer(order))
 
-    @routes.add(
-        "POST /v1/databases/take-over",
-        body=InstanceTakeover,
-        other_statuses=_RUNNING,
-        example='{"database": 1, "region": "apac", "alias": 9}',
-    )
-    async def take_over(body: InstanceTakeover) -> object:
-        """Serve a lost region's instance in another region."""
-        return await answer(body.transfer(host.region))
+@ROUTES.add("GET /v1/ownership", query=_OWNERS, other_statuses=_RUNNING)
+async def owners(node: HttpNode, query: Query) -> object:
+    """List each database and bucket with its scope, home, policy, size, limit and unreplicated writes."""
+    order = ShowOwners(query.get("exact") == "true")
+    return await (_answer(node, order, grouped) if query.get("grouped") == "true" else _answer(node, order))
 
-    @routes.add("POST /v1/databases/hand-back", body=InstanceChoice, other_statuses=_RUNNING, example=_EXAMPLE)
-    async def hand_back(body: InstanceChoice) -> object:
-        """Return an instance to its region."""
-        return await answer(body.transfer(host.region))
 
-    @routes.add("GET /v1/databases/unreplicated", query=_QUERY, other_statuses=_RUNNING)
-    async def unreplicated(query: Query) -> object:
-        """List a page of the writes that a takeover or a sealed move has left out."""
-        number, region = int(query.get("database", 1)), query.get("region", ALL_REGIONS)
-        return await answer(ShowLate(number, region, query.get("cursor", b"")))
+@ROUTES.add(
+    "POST /v1/databases/take-over",
+    body=InstanceTakeover,
+    other_statuses=_RUNNING,
+    example='{"database": 1, "region": "apac", "alias": 9}',
+)
+async def take_over(node: HttpNode, body: InstanceTakeover) -> object:
+    """Serve a lost region's instance in another region."""
+    return await _answer(node, body.transfer(node.standby.region))
 
-    @routes.add("POST /v1/databases/discard", body=SealedChoice, other_statuses=_RUNNING, example=_EXAMPLE)
-    async def discard(body: SealedChoice) -> object:
-        """Delete the unreplicated writes of an instance, a database or all buckets."""
-        return await answer(Discard(body.database, body.region or ALL_REGIONS, body.force))
+
+@ROUTES.add("POST /v1/databases/hand-back", body=InstanceChoice, other_statuses=_RUNNING, example=_EXAMPLE)
+async def hand_back(node: HttpNode, body: InstanceChoice) -> object:
+    """Return an instance to its region."""
+    return await _answer(node, body.transfer(node.standby.region))
+
+
+@ROUTES.add("GET /v1/databases/unreplicated", query=_QUERY, other_statuses=_RUNNING)
+async def unreplicated(node: HttpNode, query: Query) -> object:
+    """List a page of the writes that a takeover or a sealed move has left out."""
+    number, region = int(query.get("database", 1)), query.get("region", ALL_REGIONS)
+    return await _answer(node, ShowLate(number, region, query.get("cursor", b"")))
+
+
+@ROUTES.add("POST /v1/databases/discard", body=SealedChoice, other_statuses=_RUNNING, example=_EXAMPLE)
+async def discard(node: HttpNode, body: SealedChoice) -> object:
+    """Delete the unreplicated writes of an instance, a database or all buckets."""
+    return await _answer(node, Discard(body.database, body.region or ALL_REGIONS, body.force))

@@ -17,8 +17,7 @@ from everwrite.errors import ConfigError
 from everwrite.server.commands.handlers.internal.erasures import Order
 from everwrite.server.control.erasure.service import ErasureStatus
 from everwrite.server.services.web.bodies import error_response
-from everwrite.server.services.web.guard import USER_KEY
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import USER_KEY, Routes
 from everwrite.server.services.web.specs import Parameter, parse_query
 from everwrite.util.quantities import plural
 
@@ -26,7 +25,9 @@ if TYPE_CHECKING:
     from everwrite.server.services.inspection.inspector import Inspector
     from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["erasure_routes", "share_dry_runs"]
+__all__ = ["ROUTES", "share_dry_runs"]
+
+ROUTES = Routes()
 
 _ID: Final = (Parameter("id", "The id of an erasure.", required=True),)
 _DRY_RUNS: Final = "dry runs"
@@ -72,59 +73,61 @@ def share_dry_runs(node: HttpNode) -> None:
     node.inspector.redactions[_DRY_RUNS] = _without
 
 
-def erasure_routes(routes: Routes, node: HttpNode) -> None:
-    """Add the routes of /v1/erasures."""
+def _refusal(node: HttpNode, request: Request) -> Response | None:
+    user = node.access.directory.users.get(request.scope[USER_KEY])
+    if user is not None and user.unrestricted:
+        return None
+    node.access.audit.denied(*_caller(request), "http", "command", b"erase")
+    return error_response(403, "forbidden", "an erasure needs an unrestricted user")
 
-    def refusal(request: Request) -> Response | None:
-        user = node.access.directory.users.get(request.scope[USER_KEY])
-        if user is not None and user.unrestricted:
-            return None
-        node.access.audit.denied(*_caller(request), "http", "command", b"erase")
-        return error_response(403, "forbidden", "an erasure needs an unrestricted user")
 
-    def status_of(request: Request) -> ErasureStatus | None:
-        return node.erasures.status(parse_query(request.scope["query_string"], _ID)["id"][:100])
+def _status_of(node: HttpNode, request: Request) -> ErasureStatus | None:
+    return node.erasures.status(parse_query(request.scope["query_string"], _ID)["id"][:100])
 
-    @routes.add("POST /v1/erasures", body=ErasureRequest, response=ErasureStatus, example='{"keys": ["user:1"]}')
-    async def start(request: Request, body: ErasureRequest) -> object:
-        """Erase keys, and their bytes, on every node."""
-        if refused := refusal(request):
-            return refused
-        if body.prefix and body.prefix.endswith("*"):
-            message = "a prefix is literal text, not a pattern: leave out the *, or write it as %2A"
-            return error_response(400, "bad_request", message)
-        keys, prefix = (
-            [*map(unquote_to_bytes, body.keys)],
-            None if body.prefix is None else unquote_to_bytes(body.prefix),
-        )
-        try:
-            order = node.erasures.start(keys, prefix, body.databases, dry_run=body.dry_run)
-        except ConfigError as error:
-            raise HTTPException(400, str(error)) from None
-        # Without the names, which the log would keep.
-        what = plural(len(keys), "key") if keys else "a prefix"
-        where = ",".join(map(str, order.databases)) if body.databases else "all"
-        action = f"ERASE {order.id}{' (dry run)' * body.dry_run}: {what}, databases {where}"
-        node.access.audit.acted(*_caller(request), action.encode())
-        return node.erasures.status(order.id)
 
-    @routes.add("GET /v1/erasures", response=list[Order])
-    async def orders() -> object:
-        """List the erasures, with the hashes by which a restore skips their keys."""
-        return node.erasures.orders()
+@ROUTES.add("POST /v1/erasures", body=ErasureRequest, response=ErasureStatus, example='{"keys": ["user:1"]}')
+async def start(node: HttpNode, request: Request, body: ErasureRequest) -> object:
+    """Erase keys, and their bytes, on every node."""
+    if refused := _refusal(node, request):
+        return refused
+    if body.prefix and body.prefix.endswith("*"):
+        message = "a prefix is literal text, not a pattern: leave out the *, or write it as %2A"
+        return error_response(400, "bad_request", message)
+    keys, prefix = (
+        [*map(unquote_to_bytes, body.keys)],
+        None if body.prefix is None else unquote_to_bytes(body.prefix),
+    )
+    try:
+        order = node.erasures.start(keys, prefix, body.databases, dry_run=body.dry_run)
+    except ConfigError as error:
+        raise HTTPException(400, str(error)) from None
+    # Without the names, which the log would keep.
+    what = plural(len(keys), "key") if keys else "a prefix"
+    where = ",".join(map(str, order.databases)) if body.databases else "all"
+    action = f"ERASE {order.id}{' (dry run)' * body.dry_run}: {what}, databases {where}"
+    node.access.audit.acted(*_caller(request), action.encode())
+    return node.erasures.status(order.id)
 
-    @routes.add("GET /v1/erasures/progress", query=_ID, response=ErasureStatus)
-    async def progress(request: Request) -> object:
-        """Get the progress of an erasure."""
-        if (status := status_of(request)) is None:
-            return error_response(404, "not_found", "this node knows no such erasure: see `everwrite erasures`")
-        return status
 
-    @routes.add("GET /v1/erasures/keys", query=_ID, response=MatchedKeys)
-    async def matched(request: Request) -> object:
-        """List the keys of a recent dry run: up to 1,000 of each node, and only those that this region may store."""
-        if refused := refusal(request):
-            return refused
-        if (status := status_of(request)) is None or not status.dry_run:
-            return error_response(404, "not_found", "this node knows no such dry run")
-        return await _matched_keys(node.inspector, status)
+@ROUTES.add("GET /v1/erasures", response=list[Order])
+async def orders(node: HttpNode) -> object:
+    """List the erasures, with the hashes by which a restore skips their keys."""
+    return node.erasures.orders()
+
+
+@ROUTES.add("GET /v1/erasures/progress", query=_ID, response=ErasureStatus)
+async def progress(node: HttpNode, request: Request) -> object:
+    """Get the progress of an erasure."""
+    if (status := _status_of(node, request)) is None:
+        return error_response(404, "not_found", "this node knows no such erasure: see `everwrite erasures`")
+    return status
+
+
+@ROUTES.add("GET /v1/erasures/keys", query=_ID, response=MatchedKeys)
+async def matched(node: HttpNode, request: Request) -> object:
+    """List the keys of a recent dry run: up to 1,000 of each node, and only those that this region may store."""
+    if refused := _refusal(node, request):
+        return refused
+    if (status := _status_of(node, request)) is None or not status.dry_run:
+        return error_response(404, "not_found", "this node knows no such dry run")
+    return await _matched_keys(node.inspector, status)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -13,9 +12,9 @@ from everwrite.server.services.web.bodies import error_response
 from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
-    from everwrite.server.control.region_health.manual_failover import Failing
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["failing_routes"]
+ROUTES = Routes()
 
 
 class RegionRestore(msgspec.Struct, forbid_unknown_fields=True):
@@ -40,33 +39,31 @@ class RegionPlan(msgspec.Struct, forbid_unknown_fields=True):
     to: Annotated[str, msgspec.Meta(min_length=1)] | None = None
 
 
-def failing_routes(routes: Routes, host: Failing, shown: Callable[[], list[dict[str, Any]]]) -> None:
-    """Add the routes of /v1/regions that are about failures; `shown` gives what /v1/regions shows."""
+@ROUTES.add("POST /v1/regions/fail", body=RegionFailure, example='{"region": "apac", "reason": "no power"}')
+async def fail(node: HttpNode, body: RegionFailure) -> object:
+    """Declare a region failed."""
+    refusal = node.failing.fail(body.region, by=body.by, reason=body.reason, force=body.force)
+    if refusal is not None:
+        return error_response(409, "region_refused", refusal)
+    return node.regions.shown()
 
-    @routes.add("POST /v1/regions/fail", body=RegionFailure, example='{"region": "apac", "reason": "no power"}')
-    async def fail(body: RegionFailure) -> object:
-        """Declare a region failed."""
-        refusal = host.fail(body.region, by=body.by, reason=body.reason, force=body.force)
-        if refusal is not None:
-            return error_response(409, "region_refused", refusal)
-        return shown()
 
-    @routes.add("POST /v1/regions/restore", body=RegionRestore, example='{"region": "apac"}')
-    async def restore(body: RegionRestore) -> object:
-        """Return a failed or drained region to service."""
-        note = {"warnings": warnings} if (warnings := await host.restore(body.region, force=body.force)) else {}
-        return [each | note if each["region"] == body.region else each for each in shown()]
+@ROUTES.add("POST /v1/regions/restore", body=RegionRestore, example='{"region": "apac"}')
+async def restore(node: HttpNode, body: RegionRestore) -> object:
+    """Return a failed or drained region to service."""
+    note = {"warnings": warnings} if (warnings := await node.failing.restore(body.region, force=body.force)) else {}
+    return [each | note if each["region"] == body.region else each for each in node.regions.shown()]
 
-    @routes.add(
-        "POST /v1/regions/plan", body=RegionPlan, example='{"action": "drain", "region": "apac", "to": "eu-west"}'
-    )
-    async def plan(body: RegionPlan) -> object:
-        """Preview a drain, failure or restore."""
-        if (body.action is Action.DRAIN) != (body.to is not None):
-            raise HTTPException(400, "to names the target region: it is required for drain, and invalid otherwise")
-        return host.plan(body.action, body.region, body.to)
 
-    @routes.add("GET /v1/regions/missed")
-    async def missed() -> object:
-        """List the writes that had not been replicated when a region failed."""
-        return host.missed.shown()
+@ROUTES.add("POST /v1/regions/plan", body=RegionPlan, example='{"action": "drain", "region": "apac", "to": "eu-west"}')
+async def plan(node: HttpNode, body: RegionPlan) -> object:
+    """Preview a drain, failure or restore."""
+    if (body.action is Action.DRAIN) != (body.to is not None):
+        raise HTTPException(400, "to names the target region: it is required for drain, and invalid otherwise")
+    return node.failing.plan(body.action, body.region, body.to)
+
+
+@ROUTES.add("GET /v1/regions/missed", "EW.CONFLICTS")
+async def missed(node: HttpNode) -> object:
+    """List the writes that had not been replicated when a region failed."""
+    return node.failing.missed.shown()

@@ -17,8 +17,7 @@ from everwrite.feed.cursor import Selection, SnapshotMode, snapshot_mode
 from everwrite.feed.events import as_document
 from everwrite.server.services.feed.subscriptions import Subscription
 from everwrite.server.services.web.bodies import error_response
-from everwrite.server.services.web.guard import CREDENTIAL_KEY, USER_KEY
-from everwrite.server.services.web.routing import Query, Routes
+from everwrite.server.services.web.routing import CREDENTIAL_KEY, USER_KEY, Query, Routes
 from everwrite.server.services.web.specs import DATABASE, Parameter, choice, switch
 from everwrite.server.services.web.transport.exchange import GONE_KEY
 from everwrite.util.choices import parse_choice, parse_switch
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
     from everwrite.server.services.feed.subscriptions import Subscriptions
     from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["feed_routes"]
+ROUTES = Routes()
 
 # An idle stream looks at this interval whether it should end, and sends a checkpoint after so many looks.
 WAIT_SECONDS: Final = 1.0
@@ -64,27 +63,31 @@ _QUERY: Final = (
 _LAST_EVENT_ID: Final = Parameter("Last-Event-ID", "Replaces `cursor`; a reconnecting EventSource sends it.")
 
 
-def feed_routes(routes: Routes, node: HttpNode) -> None:
-    """Add the route of the change feed. A stream ends once the node drains, or its database selects other keys."""
+@ROUTES.add(
+    "GET /v1/changes",
+    "EW.CHANGES",
+    query=_QUERY,
+    headers=[_LAST_EVENT_ID],
+    response=str,
+    media_type=_MEDIA_TYPES["sse"],
+)
+async def changes(node: HttpNode, request: Request, query: Query) -> object:
+    """Stream the change feed, as server-sent events or NDJSON."""
+    scope, subscriptions = request.scope, node.feed.subscriptions
+    selection = Selection(query.get("prefix", b""), node.frontend.databases[int(query.get("database", 0))])
+    snapshot, host = query.get("snapshot", "after_loss"), request.client.host if request.client else "unknown"
+    subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, snapshot, host)
+    form = query.get("format", "sse" if _MEDIA_TYPES["sse"] in request.headers.get("accept", "") else "ndjson")
+    cursor = request.headers.get(_LAST_EVENT_ID.name) or query.get("cursor", "")
+    try:
+        first = await subscriptions.fetch(subscription, cursor, 0.0)
+    except tuple(_ERRORS) as error:
+        return error_response(*_ERRORS[type(error)], str(error))
 
-    @routes.add("GET /v1/changes", query=_QUERY, headers=[_LAST_EVENT_ID], response=str, media_type=_MEDIA_TYPES["sse"])
-    async def changes(request: Request, query: Query) -> object:
-        """Stream the change feed, as server-sent events or NDJSON."""
-        scope, subscriptions = request.scope, node.feed.subscriptions
-        selection = Selection(query.get("prefix", b""), node.frontend.databases[int(query.get("database", 0))])
-        snapshot, host = query.get("snapshot", "after_loss"), request.client.host if request.client else "unknown"
-        subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, snapshot, host)
-        form = query.get("format", "sse" if _MEDIA_TYPES["sse"] in request.headers.get("accept", "") else "ndjson")
-        cursor = request.headers.get(_LAST_EVENT_ID.name) or query.get("cursor", "")
-        try:
-            first = await subscriptions.fetch(subscription, cursor, 0.0)
-        except tuple(_ERRORS) as error:
-            return error_response(*_ERRORS[type(error)], str(error))
+    def has_ended() -> bool:
+        return node.state == "draining" or selection.database not in node.frontend.databases
 
-        def has_ended() -> bool:
-            return node.state == "draining" or selection.database not in node.frontend.databases
-
-        return _Stream(subscriptions, subscription, first, form, query.get("follow", True), has_ended)
+    return _Stream(subscriptions, subscription, first, form, query.get("follow", True), has_ended)
 
 
 class _Stream(Response):

@@ -8,14 +8,12 @@ import msgspec
 
 from everwrite.crdt.database_keys import DATABASES, database_prefix
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.homes.homes import Homes
-    from everwrite.server.requests.homes.mover import Mover
-    from everwrite.server.requests.homes.order_steward import OrderSteward
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["home_routes"]
+ROUTES = Routes()
 
 
 class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,29 +50,29 @@ class OrderMove(msgspec.Struct, forbid_unknown_fields=True):
     failover: Literal["manual", "automatic"] | None = None
 
 
-def home_routes(routes: Routes, host: Homes, mover: Mover, orders: OrderSteward) -> None:
-    """Add the routes of /v1/homes."""
+@ROUTES.add("GET /v1/homes", STATUS)
+async def show(node: HttpNode) -> object:
+    """List the buckets and databases that have a home region."""
+    return node.homes.shown()
 
-    @routes.add("GET /v1/homes")
-    async def show() -> object:
-        """List the buckets and databases that have a home region."""
-        return host.shown()
 
-    @routes.add("POST /v1/homes", body=HomeMove, example='{"prefix": "orders:", "region": "apac"}')
-    async def move(body: HomeMove) -> object:
-        """Move the home region of a bucket or database."""
-        region = body.region or ""
-        await mover.move(body.stored_prefix, region, force=body.force, automatic=body.automatic, seal=body.seal)
-        return host.shown()
+@ROUTES.add("POST /v1/homes", body=HomeMove, example='{"prefix": "orders:", "region": "apac"}')
+async def move(node: HttpNode, body: HomeMove) -> object:
+    """Move the home region of a bucket or database."""
+    region = body.region or ""
+    await node.mover.move(body.stored_prefix, region, force=body.force, automatic=body.automatic, seal=body.seal)
+    return node.homes.shown()
 
-    @routes.add("GET /v1/homes/ordered")
-    async def show_ordered() -> object:
-        """List the homes of ordered commands."""
-        return orders.shown()
 
-    @routes.add("POST /v1/homes/ordered", body=OrderMove, example='{"database": 0, "region": "apac"}')
-    async def move_ordered(body: OrderMove) -> object:
-        """Move the home of ordered commands."""
-        automatic = None if body.failover is None else body.failover == "automatic"
-        await orders.move(body.database, body.region or "", force=body.force, automatic=automatic)
-        return orders.shown()
+@ROUTES.add("GET /v1/homes/ordered", STATUS)
+async def show_ordered(node: HttpNode) -> object:
+    """List the homes of ordered commands."""
+    return node.orders.shown()
+
+
+@ROUTES.add("POST /v1/homes/ordered", body=OrderMove, example='{"database": 0, "region": "apac"}')
+async def move_ordered(node: HttpNode, body: OrderMove) -> object:
+    """Move the home of ordered commands."""
+    automatic = None if body.failover is None else body.failover == "automatic"
+    await node.orders.move(body.database, body.region or "", force=body.force, automatic=automatic)
+    return node.orders.shown()

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -12,9 +11,14 @@ from starlette.responses import Response
 
 from everwrite.errors import EverwriteError
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, Routes
 
-__all__ = ["LabHost", "lab_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.services.web.node import HttpNode
+
+__all__ = ["ROUTES", "LabHost"]
+
+ROUTES = Routes()
 
 
 class LabHost(Protocol):
@@ -31,23 +35,21 @@ class LabCommand(msgspec.Struct, forbid_unknown_fields=True):
     arguments: list[str] = []
 
 
-def lab_routes(routes: Routes, lab_of: Callable[[], LabHost | None]) -> None:
-    """Add the routes of /v1/lab."""
+@ROUTES.add("GET /v1/lab", STATUS)
+async def show(node: HttpNode) -> object:
+    """Get the lab's nodes, cut links and demo load, or `{"active": false}` outside a lab."""
+    lab = node.lab
+    return {"active": False} if lab is None else await _run(lab, "overview", [])
 
-    @routes.add("GET /v1/lab")
-    async def show() -> object:
-        """Get the lab's nodes, cut links and demo load, or `{"active": false}` outside a lab."""
-        lab = lab_of()
-        return {"active": False} if lab is None else await _run(lab, "overview", [])
 
-    @routes.add("POST /v1/lab", body=LabCommand)
-    async def control(request: Request) -> object:
-        """In a lab, cut or heal links, kill or start nodes, or switch the demo load."""
-        lab = lab_of()
-        if lab is None:
-            raise HTTPException(404, "this node was not started by `everwrite lab`")
-        body = await json_body(request, LabCommand, '{"command": "cut", "arguments": ["us-east", "apac"]}')
-        return await _run(lab, body.command, body.arguments)
+@ROUTES.add("POST /v1/lab", body=LabCommand)
+async def control(node: HttpNode, request: Request) -> object:
+    """In a lab, cut or heal links, kill or start nodes, or switch the demo load."""
+    lab = node.lab
+    if lab is None:
+        raise HTTPException(404, "this node was not started by `everwrite lab`")
+    body = await json_body(request, LabCommand, '{"command": "cut", "arguments": ["us-east", "apac"]}')
+    return await _run(lab, body.command, body.arguments)
 
 
 async def _run(lab: LabHost, command: str, arguments: list[str]) -> Response:

@@ -8,12 +8,12 @@ import msgspec
 from starlette.exceptions import HTTPException
 
 from everwrite.server.control.operations.runner import LongOperation
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["operation_routes"]
+ROUTES = Routes()
 
 
 class OperationList(msgspec.Struct):
@@ -29,18 +29,16 @@ class Cancellation(msgspec.Struct, forbid_unknown_fields=True):
     id: str
 
 
-def operation_routes(routes: Routes, node: HttpNode) -> None:
-    """Add the routes of /v1/operations."""
+@ROUTES.add("GET /v1/operations", STATUS, response=OperationList)
+async def show(node: HttpNode) -> object:
+    """List the unfinished long operations of all regions."""
+    return OperationList(*await node.inspector.operations())
 
-    @routes.add("GET /v1/operations", response=OperationList)
-    async def show() -> object:
-        """List the unfinished long operations of all regions."""
-        return OperationList(*await node.inspector.operations())
 
-    @routes.add("POST /v1/operations/cancel", body=Cancellation, response=LongOperation, example='{"id": "residency"}')
-    async def cancel(body: Cancellation) -> object:
-        """Cancel an operation that has not taken an irreversible step."""
-        if (operation := await node.inspector.cancel(body.id)) is None:
-            raise HTTPException(404, f"no operation {body.id[:100]!r} is running: see `everwrite operations`")
-        node.history.note_cancelled(operation.id)
-        return operation
+@ROUTES.add("POST /v1/operations/cancel", body=Cancellation, response=LongOperation, example='{"id": "residency"}')
+async def cancel(node: HttpNode, body: Cancellation) -> object:
+    """Cancel an operation that has not taken an irreversible step."""
+    if (operation := await node.inspector.cancel(body.id)) is None:
+        raise HTTPException(404, f"no operation {body.id[:100]!r} is running: see `everwrite operations`")
+    node.history.note_cancelled(operation.id)
+    return operation

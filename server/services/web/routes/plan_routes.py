@@ -21,7 +21,7 @@ from everwrite.server.services.web.routing import Routes
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["plan_routes"]
+ROUTES = Routes()
 
 
 class PlanRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -41,18 +41,15 @@ class PlanRequest(msgspec.Struct, forbid_unknown_fields=True):
             raise ValueError("give one change")
 
 
-def plan_routes(routes: Routes, node: HttpNode) -> None:
-    """Add the route /v1/plan."""
-
-    @routes.add(
-        "POST /v1/plan",
-        body=PlanRequest,
-        response=ChangePlan,
-        example='{"config": {"changes": {"buckets.eu:.regions": "eu-west"}}}',
-    )
-    async def plan(body: PlanRequest) -> object:
-        """Preview what a change does to the data, and why it would be refused."""
-        return await node.planner.plan(_change_of(body, node))
+@ROUTES.add(
+    "POST /v1/plan",
+    body=PlanRequest,
+    response=ChangePlan,
+    example='{"config": {"changes": {"buckets.eu:.regions": "eu-west"}}}',
+)
+async def plan(node: HttpNode, body: PlanRequest) -> object:
+    """Preview what a change does to the data, and why it would be refused."""
+    return await node.planner.plan(_change_of(body, node))
 
 
 def _change_of(body: PlanRequest, node: HttpNode) -> Change:

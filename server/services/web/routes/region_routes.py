@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 
 from everwrite.server.services.web.bodies import error_response, task_response
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
-    from everwrite.server.control.region_health.health_agent import HealthAgent
-    from everwrite.server.control.rings.ring_host import LocalRegions
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["region_routes"]
+ROUTES = Routes()
 
 
 class Expulsion(msgspec.Struct, forbid_unknown_fields=True):
@@ -38,65 +37,69 @@ class Share(msgspec.Struct, forbid_unknown_fields=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
-def region_routes(routes: Routes, host: LocalRegions, health: HealthAgent) -> None:
-    """Add the routes below /v1/regions, /v1/health, /v1/listeners and /v1/share."""
+@ROUTES.add("GET /v1/regions", STATUS)
+async def show(node: HttpNode) -> object:
+    """List the regions and their nodes."""
+    return node.regions.shown()
 
-    @routes.add("GET /v1/regions")
-    async def show() -> object:
-        """List the regions and their nodes."""
-        return host.shown()
 
-    @routes.add("POST /v1/regions/expel", body=Expulsion, example='{"region": "apac"}')
-    async def expel(body: Expulsion) -> object:
-        """Expel a region that is permanently gone."""
-        refusal = host.expel(body.region, force=body.force, dry_run=body.dry_run)
-        if refusal is not None:
-            return error_response(409, "region_refused", refusal)
-        return host.shown()
+@ROUTES.add("POST /v1/regions/expel", body=Expulsion, example='{"region": "apac"}')
+async def expel(node: HttpNode, body: Expulsion) -> object:
+    """Expel a region that is permanently gone."""
+    refusal = node.regions.expel(body.region, force=body.force, dry_run=body.dry_run)
+    if refusal is not None:
+        return error_response(409, "region_refused", refusal)
+    return node.regions.shown()
 
-    @routes.add("POST /v1/regions/drain", body=Drain, example='{"region": "apac", "to": "eu-west"}')
-    async def drain(body: Drain) -> object:
-        """Start draining a region to another one."""
-        host.drain(body.region, body.to, force=body.force)
-        return task_response(host.draining())
 
-    @routes.add("GET /v1/regions/drain")
-    async def draining() -> object:
-        """Get the progress of the latest drain."""
-        return task_response(host.draining())
+@ROUTES.add("POST /v1/regions/drain", body=Drain, example='{"region": "apac", "to": "eu-west"}')
+async def drain(node: HttpNode, body: Drain) -> object:
+    """Start draining a region to another one."""
+    node.regions.drain(body.region, body.to, force=body.force)
+    return task_response(node.regions.draining())
 
-    @routes.add("GET /v1/health")
-    async def show_health() -> object:
-        """Get the health of all regions, as this node sees it."""
-        return health.status()
 
-    @routes.add("GET /v1/listeners")
-    async def show_listeners() -> object:
-        """List the client addresses of all nodes."""
-        return health.listeners()
+@ROUTES.add("GET /v1/regions/drain", STATUS)
+async def draining(node: HttpNode) -> object:
+    """Get the progress of the latest drain."""
+    return task_response(node.regions.draining())
 
-    @routes.add("GET /v1/share")
-    async def show_share() -> object:
-        """Get this node's weight for load balancers."""
-        return {"share": health.share}
 
-    @routes.add("POST /v1/share", body=Share, example='{"share": 0.5}')
-    async def set_share(body: Share) -> object:
-        """Set this node's weight for load balancers."""
-        if not health.set_share(body.share):
-            message = (
-                "the node has no agent_check, from which load balancers would read its weight: nothing was changed"
-            )
-            return error_response(409, "no_agent_check", message)
-        return {"share": health.share}
+@ROUTES.add("GET /v1/health", STATUS)
+async def show_health(node: HttpNode) -> object:
+    """Get the health of all regions, as this node sees it."""
+    return node.health.status()
 
-    @routes.add("GET /v1/regions/converged")
-    async def proof() -> object:
-        """Get the result of the latest convergence check."""
-        return task_response(host.proof())
 
-    @routes.add("POST /v1/regions/converged")
-    async def prove() -> object:
-        """Start checking that all regions hold the same data."""
-        host.prove()
-        return task_response(host.proof())
+@ROUTES.add("GET /v1/listeners", STATUS)
+async def show_listeners(node: HttpNode) -> object:
+    """List the client addresses of all nodes."""
+    return node.health.listeners()
+
+
+@ROUTES.add("GET /v1/share", STATUS)
+async def show_share(node: HttpNode) -> object:
+    """Get this node's weight for load balancers."""
+    return {"share": node.health.share}
+
+
+@ROUTES.add("POST /v1/share", body=Share, example='{"share": 0.5}')
+async def set_share(node: HttpNode, body: Share) -> object:
+    """Set this node's weight for load balancers."""
+    if not node.health.set_share(body.share):
+        message = "the node has no agent_check, from which load balancers would read its weight: nothing was changed"
+        return error_response(409, "no_agent_check", message)
+    return {"share": node.health.share}
+
+
+@ROUTES.add("GET /v1/regions/converged", STATUS)
+async def proof(node: HttpNode) -> object:
+    """Get the result of the latest convergence check."""
+    return task_response(node.regions.proof())
+
+
+@ROUTES.add("POST /v1/regions/converged")
+async def prove(node: HttpNode) -> object:
+    """Start checking that all regions hold the same data."""
+    node.regions.prove()
+    return task_response(node.regions.proof())

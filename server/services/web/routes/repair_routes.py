@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from everwrite.server.services.web.bodies import error_response, task_response
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
-    from everwrite.server.control.healing.manual_repair import ManualRepair
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["repair_routes"]
+ROUTES = Routes()
 
 
 class RepairOptions(msgspec.Struct, forbid_unknown_fields=True):
@@ -22,18 +22,16 @@ class RepairOptions(msgspec.Struct, forbid_unknown_fields=True):
     thorough: bool = False
 
 
-def repair_routes(routes: Routes, host: ManualRepair) -> None:
-    """Add the routes of /v1/repair."""
+@ROUTES.add("GET /v1/repair", STATUS)
+async def show(node: HttpNode) -> object:
+    """Get the progress of the latest repair."""
+    return task_response(node.repairs.status())
 
-    @routes.add("GET /v1/repair")
-    async def show() -> object:
-        """Get the progress of the latest repair."""
-        return task_response(host.status())
 
-    @routes.add("POST /v1/repair", body=RepairOptions, example='{"dry_run": true}')
-    async def start(body: RepairOptions) -> object:
-        """Compare and repair the replicas of this node's keys."""
-        if not host.start(dry_run=body.dry_run, thorough=body.thorough):
-            message = "a repair is already running: GET /v1/repair shows its progress"
-            return error_response(409, "repair_running", message)
-        return task_response(host.status())
+@ROUTES.add("POST /v1/repair", body=RepairOptions, example='{"dry_run": true}')
+async def start(node: HttpNode, body: RepairOptions) -> object:
+    """Compare and repair the replicas of this node's keys."""
+    if not node.repairs.start(dry_run=body.dry_run, thorough=body.thorough):
+        message = "a repair is already running: GET /v1/repair shows its progress"
+        return error_response(409, "repair_running", message)
+    return task_response(node.repairs.status())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -19,70 +19,73 @@ from everwrite.server.common.placement.view import (
     plan_shown,
     ring_shown,
 )
-from everwrite.server.control.rings.ring_changes import APPLY_SECONDS_MAX, Pin, Traffic, carry_out, with_layout
-from everwrite.server.control.rings.ring_host import LocalRing
+from everwrite.server.control.rings.ring_changes import APPLY_SECONDS_MAX, carry_out, with_layout
 from everwrite.server.services.web.bodies import error_response, small_body
-from everwrite.server.services.web.routing import Routes
+from everwrite.server.services.web.routing import STATUS, Routes
 
-__all__ = ["ring_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.services.web.node import HttpNode
+
+ROUTES = Routes()
 
 
-def ring_routes(routes: Routes, host: LocalRing, traffic: Traffic, pin: Pin) -> None:
-    """Add the routes below /v1/ring."""
+def _described(node: HttpNode, ring: Ring) -> dict[str, Any]:
+    shown = ring_shown(ring, *node.ring.states(), node.ring.leadership())
+    for each in shown["nodes"]:
+        each["address"] = node.ring.announced_address(each["name"]) or each["address"]
+    return {**shown, "placement": placement_shown(node.ring.placement), "fills": node.ring.fills()}
 
-    def described(ring: Ring) -> dict[str, Any]:
-        shown = ring_shown(ring, *host.states(), host.leadership())
-        for node in shown["nodes"]:
-            node["address"] = host.announced_address(node["name"]) or node["address"]
-        return {**shown, "placement": placement_shown(host.placement), "fills": host.fills()}
 
-    @routes.add("GET /v1/ring")
-    async def show() -> object:
-        """Get the ring of this region."""
-        ring = host.ring
-        return _no_ring() if ring is None else described(ring)
+@ROUTES.add("GET /v1/ring", STATUS)
+async def show(node: HttpNode) -> object:
+    """Get the ring of this region."""
+    ring = node.ring.ring
+    return _no_ring() if ring is None else _described(node, ring)
 
-    @routes.add("POST /v1/ring/plan", body=ChangeBody)
-    async def plan(request: Request) -> object:
-        """Preview what a ring change would move, and which commands it would break."""
-        change, ring = await _change(request), host.ring
-        if ring is None:
-            return _no_ring()
-        try:
-            shown = plan_shown(ring, with_layout(host, change), host.partition_bytes())
-        except ValueError as error:
-            return error_response(409, "ring_refused", str(error))
-        return {**shown, "multi_key_traffic": await traffic() if shown["separates_keys"] else None}
 
-    @routes.add("POST /v1/ring/apply", body=ChangeBody)
-    async def apply(request: Request) -> object:
-        """Change the ring; answers once the nodes have agreed."""
-        change, ring = await _change(request), host.ring
-        if ring is None:
-            return _no_ring()
-        wanted = await carry_out(host, change)
-        if wanted.error is not None:
-            return error_response(409, "ring_refused", wanted.error)
-        if wanted.ring is None:
-            message = (
-                f"no majority of {', '.join(ring.voters())} has agreed within {APPLY_SECONDS_MAX:g} s; the change may "
-                "still be committed: try again, unless /v1/ring shows it as finished"
-            )
-            return error_response(504, "ring_undecided", message, outcome="unknown")
-        return described(wanted.ring)
+@ROUTES.add("POST /v1/ring/plan", body=ChangeBody)
+async def plan(node: HttpNode, request: Request) -> object:
+    """Preview what a ring change would move, and which commands it would break."""
+    change, ring = await _change(request), node.ring.ring
+    if ring is None:
+        return _no_ring()
+    try:
+        shown = plan_shown(ring, with_layout(node.ring, change), node.ring.partition_bytes())
+    except ValueError as error:
+        return error_response(409, "ring_refused", str(error))
+    return {**shown, "multi_key_traffic": await node.multi_key_traffic() if shown["separates_keys"] else None}
 
-    @routes.add("POST /v1/ring/pin", body=PinBody)
-    async def add_pins(request: Request) -> object:
-        """Keep databases or buckets on one replica set from now on."""
-        try:
-            pins = pins_in(await small_body(request))
-        except ValueError as error:
-            raise HTTPException(400, str(error)) from None
-        try:
-            waits_for = await pin(pins)
-        except ValueError as error:
-            return error_response(409, "ring_refused", f"nothing was pinned: {error}")
-        return {"placement": placement_shown(host.placement), "waits_for": waits_for}
+
+@ROUTES.add("POST /v1/ring/apply", body=ChangeBody)
+async def apply(node: HttpNode, request: Request) -> object:
+    """Change the ring; answers once the nodes have agreed."""
+    change, ring = await _change(request), node.ring.ring
+    if ring is None:
+        return _no_ring()
+    wanted = await carry_out(node.ring, change)
+    if wanted.error is not None:
+        return error_response(409, "ring_refused", wanted.error)
+    if wanted.ring is None:
+        message = (
+            f"no majority of {', '.join(ring.voters())} has agreed within {APPLY_SECONDS_MAX:g} s; the change may "
+            "still be committed: try again, unless /v1/ring shows it as finished"
+        )
+        return error_response(504, "ring_undecided", message, outcome="unknown")
+    return _described(node, wanted.ring)
+
+
+@ROUTES.add("POST /v1/ring/pin", body=PinBody)
+async def add_pins(node: HttpNode, request: Request) -> object:
+    """Keep databases or buckets on one replica set from now on."""
+    try:
+        pins = pins_in(await small_body(request))
+    except ValueError as error:
+        raise HTTPException(400, str(error)) from None
+    try:
+        waits_for = await node.pin(pins)
+    except ValueError as error:
+        return error_response(409, "ring_refused", f"nothing was pinned: {error}")
+    return {"placement": placement_shown(node.ring.placement), "waits_for": waits_for}
 
 
 async def _change(request: Request) -> Change:

@@ -7,7 +7,7 @@ import pytest
 
 from everwrite.server.commands.handlers.command_table import SUBCOMMANDS, TABLE, key_positions
 from everwrite.server.services.web import app
-from everwrite.server.services.web.guard import ADMIN, OPEN, RULES
+from everwrite.server.services.web.guard import RULES
 from tests.support.differential import Error, decode
 
 ROWS = [row for row in TABLE if row.name not in SUBCOMMANDS or row.accepts(1)]
@@ -135,9 +135,9 @@ def path_has_data(path):
 
 def test_every_route_has_a_rule():
     assert routes() == set(RULES)
-    assert {path for (_, path), rule in RULES.items() if rule == OPEN} == {"/livez", "/readyz"}
+    assert {path for (_, path), rule in RULES.items() if not rule} == {"/livez", "/readyz"}
     posts = {path: rule for (method, path), rule in RULES.items() if method == "POST" and not path_has_data(path)}
-    assert [path for path, rule in posts.items() if rule != ADMIN] == ["/v1/conflicts/{}/restore"]
+    assert [path for path, rule in posts.items() if rule != (b"EW.ADMIN",)] == ["/v1/conflicts/{}/restore"]
 
 
 @pytest.mark.slow
@@ -148,7 +148,7 @@ def test_routes(secured, user):
             # An invalid body, so that an allowed POST changes nothing.
             target = path.format(key, "name") + "?follow=false" * (path == "/v1/changes")
             status, _ = secured.http(method, target, user, body=b"[" if method == "POST" else None)
-            allowed = rule == OPEN or (rule == (b"SCAN", b"0") and user is not None) or {
+            allowed = not rule or (rule == (b"SCAN", b"0") and user is not None) or {
                 None: False,
                 "reader": (method == "GET" and path_has_data(path)) or rule in ((b"EW.CONFLICTS",), (b"EW.CHANGES",)),
                 "shop": rule in ((b"INFO",), (b"EW.CHANGES",)) or (path_has_data(path) and key != "other"),

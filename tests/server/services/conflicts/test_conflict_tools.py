@@ -23,7 +23,7 @@ from everwrite.server.services.conflicts.journal import Journal
 from everwrite.server.services.conflicts.resolver_worker import Sibling
 from everwrite.server.services.conflicts.resolvers import Resolvers
 from everwrite.server.services.web.app import make_app
-from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
+from everwrite.server.services.web.routing import AUTHORIZE_KEY, USER_KEY
 from everwrite.server.tools.cmdline import cli
 from everwrite.server.tools.cmdline.resolver import _search
 from tests.server.services.web.routes import test_ring_routes

@@ -31,7 +31,8 @@ from everwrite.server.services.web.app import make_app
 from everwrite.server.services.web.data.data_routes import VALUE_BYTES_MAX, _read_body
 from everwrite.server.services.web.data.value_operations import TTL_SECONDS_MAX
 from everwrite.server.services.web.error_responses import ApiError
-from everwrite.server.services.web.guard import AUTHORIZE_KEY, RULES, USER_KEY
+from everwrite.server.services.web.guard import RULES
+from everwrite.server.services.web.routing import AUTHORIZE_KEY, USER_KEY
 from everwrite.server.services.web.specs import KEY_BYTES_MAX
 from tests.faults.full_disk import Space
 from tests.support import ROOT, eventually
