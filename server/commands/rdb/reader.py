@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import BinaryIO, Final, TypeVar
 
-from everwrite.server.commands.rdb import redis_bloom, redis_json
+from everwrite.server.commands.rdb import redis_json
 from everwrite.server.commands.rdb.cursor import Cursor
+from everwrite.server.commands.rdb.foreign_sketches import FOREIGN
 from everwrite.server.commands.rdb.kernels import listpack_items
 from everwrite.server.commands.rdb.packed import intset_items, ziplist_items
 from everwrite.server.commands.rdb.values import (
@@ -106,8 +107,8 @@ class Reader:
         if name == redis_json.TYPE_NAME:
             return redis_json.document_of(version, [*self._module_items()])
         self.skip_module_data()
-        if name == redis_bloom.TYPE_NAME:
-            raise Unsupported(redis_bloom.NOT_CONVERTIBLE)
+        if sketch := FOREIGN.get(name.encode()):
+            raise Unsupported(sketch.reason)
         raise Unsupported(f"the module type {name} is not supported")
 
     def _skip_foreign(self, encoding: int) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from everwrite.crdt.database_keys import database_prefix
-from everwrite.server.commands.rdb import hyperloglog, payloads, redis_bloom
+from everwrite.server.commands.rdb import hyperloglog, payloads
 from everwrite.server.commands.rdb.commands import Command
+from everwrite.server.commands.rdb.foreign_sketches import FOREIGN
 from everwrite.server.commands.rdb.values import Entry, Value
 from everwrite.server.commands.types.bloom.view import BloomView
 from everwrite.server.commands.types.forms import Form
@@ -52,8 +53,8 @@ def type_of(value: Value | None) -> Form[Any]:
 
 def why_without_format(kind: str) -> str:
     """Why a key of a type without a form is left out. `kind` is any of the type's names."""
-    is_filter = kind in ("bloom", redis_bloom.TYPE_NAME)
-    return redis_bloom.NOT_CONVERTIBLE if is_filter else f"Redis has no format for a {kind}"
+    sketch = FOREIGN.get((REDIS_NAMES[EVENT_NAMES.index(kind)] if kind in EVENT_NAMES else kind).encode())
+    return sketch.reason if sketch else f"Redis has no format for a {kind}"
 
 
 def event_name_of(form: Form[Any]) -> str:

@@ -165,9 +165,9 @@ def _read_server(server: Connection, options: Options, sample: Sample, census: C
     try:
         for page in sample_pages(server, options.sample, sample, report):
             census.add_page(scanner, page)
-        # A sample can miss filters.
-        for entry in scanner.filters():
-            census.name_filter(entry)
+        # A sample can miss them.
+        for entry, sketch in scanner.foreign_sketches():
+            census.name_sketch(entry, sketch)
     except (AuthenticationError, ServerError) as error:
         if isinstance(error, ServerError) and "unknown command" not in str(error):
             raise

@@ -15,8 +15,8 @@ from typing import Any, Final
 from everwrite.client.replies import ErrorReply
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import AuthenticationError, ServerError
-from everwrite.server.commands.rdb import redis_bloom
 from everwrite.server.commands.rdb.files import describe
+from everwrite.server.commands.rdb.foreign_sketches import FOREIGN, ForeignSketch
 from everwrite.server.commands.rdb.key_reader import KeyReader
 from everwrite.server.commands.rdb.values import Entry, RdbError, Value
 from everwrite.server.commands.types.form_table import BY_NAME, footprint, type_of
@@ -29,7 +29,7 @@ from everwrite.server.tools.transfer.scanner import PAGE_ITEMS, Scanner
 
 __all__ = ["Census", "Piece", "Stratum"]
 
-_FILTERS_MAX: Final = 10_000
+_SKETCHES_MAX: Final = 10_000
 STRATUM_BYTES: Final = 2 << 20
 # Of a larger value only a part is read.
 PIECE_BYTES: Final = 256 << 10
@@ -77,7 +77,7 @@ class Census:
     Attributes:
         types, databases: The keys by type and by database, without those that are `skipped` or `unread`.
         skipped: By reason, the number of keys that an import would leave out, and an example.
-        filters: The Bloom filters among them, up to 10,000.
+        filters: Those among them that cannot be converted, up to 10,000, with the titles of their types.
         unread: The keys whose type or size the server would not tell.
         memory_bytes: The sum of MEMORY USAGE.
     """
@@ -87,7 +87,7 @@ class Census:
         self.types: dict[str, float] = {}
         self.databases: dict[int, float] = {}
         self.skipped: dict[str, tuple[float, str]] = {}
-        self.filters: dict[str, None] = {}
+        self.filters: dict[str, str] = {}
         self.unread = self.memory_bytes = 0.0
         self._report = report
         self._random = random.Random(0)
@@ -97,16 +97,17 @@ class Census:
         """Count a key that an import would leave out."""
         count, example = self.skipped.get(reason) or (0, _shown(entry))
         self.skipped[reason] = count + weight, example
-        if reason == redis_bloom.NOT_CONVERTIBLE:
-            self.name_filter(entry)
+        for sketch in FOREIGN.values():
+            if reason == sketch.reason:
+                self.name_sketch(entry, sketch)
 
-    def name_filter(self, entry: Entry) -> None:
-        """Note a Bloom filter, whether or not it is counted."""
+    def name_sketch(self, entry: Entry, sketch: ForeignSketch) -> None:
+        """Note a key that cannot be converted, whether or not it is counted."""
         name = _shown(entry)
-        if len(self.filters) < _FILTERS_MAX:
-            self.filters[name] = None
+        if len(self.filters) < _SKETCHES_MAX:
+            self.filters[name] = sketch.title
         elif name not in self.filters:
-            self.warn(f"only the first {_FILTERS_MAX:,} Bloom filters are named")
+            self.warn(f"only the first {_SKETCHES_MAX:,} {sketch.title}s are named")
 
     def warn(self, text: str) -> None:
         """Report metadata that an import would leave out."""
@@ -133,8 +134,8 @@ class Census:
                 known[key] = kind
             elif not kind:
                 self.unread += weight
-            elif kind == redis_bloom.TYPE_NAME.encode():
-                self.skip(Entry(database, key, None), redis_bloom.NOT_CONVERTIBLE, weight)
+            elif kind in FOREIGN:
+                self.skip(Entry(database, key, None), FOREIGN[kind].reason, weight)
             elif kind != b"none":
                 self.skip(Entry(database, key, None), f"the type {kind.decode(errors='replace')} is missing", weight)
         usages = self._numbers(scanner, database, [(b"MEMORY", b"USAGE", key) for key in known])

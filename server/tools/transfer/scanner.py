@@ -9,7 +9,8 @@ from typing import Any, Final
 
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import AuthenticationError, ServerError
-from everwrite.server.commands.rdb import hyperloglog, payloads, redis_bloom
+from everwrite.server.commands.rdb import hyperloglog, payloads
+from everwrite.server.commands.rdb.foreign_sketches import FOREIGN, ForeignSketch
 from everwrite.server.commands.rdb.key_reader import KeyReader, as_map
 from everwrite.server.commands.rdb.reader import UNLIMITED
 from everwrite.server.commands.rdb.values import Entry, Group, RdbError, Value
@@ -63,17 +64,19 @@ class Scanner:
             for keys in self.scan(database, b"TYPE", b"stream", count=PAGE_ITEMS):
                 yield from ((database, key) for key in keys)
 
-    def filters(self) -> Iterator[Entry]:
-        """The Bloom filters, without their values. A server without that module is not scanned."""
+    def foreign_sketches(self) -> Iterator[tuple[Entry, ForeignSketch]]:
+        """The keys that cannot be converted, without their values. A server without their module is not scanned."""
         [modules] = self.connection.pipeline([(b"INFO", b"modules")])
-        for database in self.connection.databases if isinstance(modules, bytes) and b"name=bf," in modules else ():
-            for keys in self.scan(database, b"TYPE", redis_bloom.TYPE_NAME.encode(), count=PAGE_ITEMS):
-                yield from (Entry(database, key, None) for key in keys)
+        for name, sketch in FOREIGN.items():
+            is_loaded = isinstance(modules, bytes) and f"name={sketch.module},".encode() in modules
+            for database in self.connection.databases if is_loaded else ():
+                for keys in self.scan(database, b"TYPE", name, count=PAGE_ITEMS):
+                    yield from ((Entry(database, key, None), sketch) for key in keys)
 
-    def skip_filters(self) -> None:
-        """Report all Bloom filters as left out, ahead of a copy that would meet them one by one."""
-        for entry in (entry for each in self.servers() for entry in each.filters()):
-            self._report.skip(entry, redis_bloom.NOT_CONVERTIBLE)
+    def skip_foreign_sketches(self) -> None:
+        """Report them all as left out, ahead of a copy that would meet them one by one."""
+        for entry, sketch in (found for each in self.servers() for found in each.foreign_sketches()):
+            self._report.skip(entry, sketch.reason)
 
     def groups(self, database: int, key: bytes) -> list[Group]:
         """The consumer groups of a stream; none if it or one of them is gone."""

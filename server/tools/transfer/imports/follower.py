@@ -20,7 +20,7 @@ import hiredis
 
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import ConnectionLostError, ProtocolError, ServerError
-from everwrite.server.commands.rdb import redis_bloom
+from everwrite.server.commands.rdb.foreign_sketches import FOREIGN, written_by
 from everwrite.server.commands.rdb.values import Document, Entry, Pending, StreamId
 from everwrite.server.commands.types.form_table import BY_NAME, TYPES
 from everwrite.server.commands.types.forms import Form
@@ -175,9 +175,9 @@ class Follower:
                 indexes_changed |= words[0].startswith(b"FLUSH")
             elif self._indexes.covers(words[0]):
                 indexes_changed = True
-            elif words[0].startswith(b"BF."):
+            elif sketch := written_by(words[0]):
                 # The target's key is left alone, since the application may be filling it again.
-                self._report.skip(Entry(database, words[1], None), redis_bloom.NOT_CONVERTIBLE)
+                self._report.skip(Entry(database, words[1], None), sketch.reason)
             elif words[0] not in _IGNORED:
                 step = step_of(words, database, received_ms, self._keys_of)
                 if not step.keys or words[0] in _MEMBER_TTLS or _SEARCH_SETTINGS.match(words[0]):
@@ -306,8 +306,8 @@ class Follower:
         return [*copies.values()]
 
     def _skip_type(self, database: int, key: bytes, kind: bytes) -> None:
-        if kind == redis_bloom.TYPE_NAME.encode():
-            self._report.skip(Entry(database, key, None), redis_bloom.NOT_CONVERTIBLE)
+        if kind in FOREIGN:
+            self._report.skip(Entry(database, key, None), FOREIGN[kind].reason)
         elif kind != b"none":
             cause = "needs +dump or +json.get" if kind in BY_NAME else "is not supported"
             self._report.skip(Entry(database, key, None), f"the type {kind.decode()} {cause}")

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final
 
 from everwrite.errors import ConfigError, ConnectionLostError, ProtocolError, ServerError
 from everwrite.server.commands.rdb.files import FileReader, check_file, write_file
-from everwrite.server.commands.rdb.redis_bloom import may_have_filters
+from everwrite.server.commands.rdb.foreign_sketches import may_have_foreign
 from everwrite.server.commands.rdb.values import Entry, RdbError
 from everwrite.server.control.operations.transfer_records import Activity
 from everwrite.server.services.backup.capacity import Capacity
@@ -239,7 +239,7 @@ def _check_files(
     size = sum(file.seek(0, os.SEEK_END) for file in files)
     ImportLimits(target.connection, report, options.allow_eviction).check(entries, size, flush=options.flush)
     keys, expired, now_ms = 0, 0, time.time() * 1000
-    for entry in entries() if options.flush or options.dry_run or any(map(may_have_filters, files)) else ():
+    for entry in entries() if options.flush or options.dry_run or any(map(may_have_foreign, files)) else ():
         if not target.connection.has_database(entry.database):
             report.skip(entry, f"the target has no database {entry.database}")
         elif 0 < entry.expiry_ms <= now_ms:
@@ -624,7 +624,7 @@ class _ServerImport:
     def _copy_by_scan(self, position: Position) -> None:
         source, options, report = self._keys, self._options, self._report
         total = source.size()
-        source.skip_filters()
+        source.skip_foreign_sketches()
         if not (options.flush or options.dry_run):
             report.begin("checking")
             self._limits.check(source.entries, source.size_bytes(), flush=False)

@@ -14,7 +14,7 @@ from everwrite.client.replies import ErrorReply
 from everwrite.errors import shown_key
 from everwrite.server.commands.handlers.command_table import key_positions
 from everwrite.server.commands.rdb.files import FileReader, write_file
-from everwrite.server.commands.rdb.redis_bloom import NOT_CONVERTIBLE
+from everwrite.server.commands.rdb.foreign_sketches import written_by
 from everwrite.server.commands.rdb.values import Entry, RdbError, Stream
 from everwrite.server.tools.transfer.connection import Connection, Words
 from everwrite.server.tools.transfer.imports.replay import logged_commands
@@ -80,8 +80,8 @@ class LogReplay:
             self._scratch.delete_keys(self._scratch.key_batches(None if name == b"FLUSHALL" else [self._database]))
         elif DEFINES_INDEX.match(name):
             self._report.refuse(f"the log's commands on the search index {shown_key(words[1])} are left out")
-        elif name.startswith(b"BF.") and len(words) > 1:
-            self._report.skip(Entry(self._database, words[1], None), NOT_CONVERTIBLE)
+        elif (sketch := written_by(name)) and len(words) > 1:
+            self._report.skip(Entry(self._database, words[1], None), sketch.reason)
         elif size > ARGUMENT_BYTES_MAX and max(map(len, words)) > ARGUMENT_BYTES_MAX:
             self._skip(words, "a value is larger than 64 MiB")
         else:

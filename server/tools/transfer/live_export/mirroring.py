@@ -136,7 +136,7 @@ class _ServerExport:
         # Once the target has the checkpoint, it is the import that refuses to form a loop.
         if options.flush or self._target.ask(0, [(b"EXISTS", EXPORT_CHECKPOINT)]) != [1]:
             check_no_import(self._source)
-            self._source.skip_filters()
+            self._source.skip_foreign_sketches()
         self.survey()
         mirror = Mirror(Scanner(self._source.connection, report), self._target, index, report)
         if not self._target.watch.probe and "everwrite_version" not in self._target.connection.server_info:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from everwrite.server.commands.rdb.redis_bloom import NOT_CONVERTIBLE
 from everwrite.server.tools.assessment import assessing, census
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.imports import importing
@@ -23,7 +22,11 @@ def servers(tmp_path):
 def watching(target):
     """A report, and for each filter that it names, the message, the target's number of keys, and the phase."""
     named = []
-    report = Report(lambda text: NOT_CONVERTIBLE in text and named.append((text, len(target.store), report.phase)))
+    report = Report(
+        lambda text: (
+            "Bloom filter cannot be converted" in text and named.append((text, len(target.store), report.phase))
+        )
+    )
     return report, named
 
 
@@ -66,7 +69,7 @@ def test_an_assessment_names_filters_that_its_sample_misses_and_says_if_it_cuts_
     info = Connection.info
     monkeypatch.setattr(Connection, "info", lambda self, name: {} if name == b"commandstats" else info(self, name))
     for limit in (2, 1):
-        monkeypatch.setattr(census, "_FILTERS_MAX", limit)
+        monkeypatch.setattr(census, "_SKETCHES_MAX", limit)
         found = assessing.assess(local(source.host.port), assessing.Options(watch_seconds=0), Report(lambda _: None))
         assert sum(each.name == "Bloom filter" for each in found.findings) == limit
         assert any("Bloom filters are named" in text for text in found.not_seen) == (limit == 1)
