@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.errors import EverwriteError
+from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, word
 from everwrite.server.commands.resp.resp import Error, Simple, Verbatim, encode
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
@@ -23,14 +24,14 @@ __all__ = ["REFUSALS", "ServerCommands"]
 logger = logging.getLogger("everwrite.frontend")
 
 _UNSUPPORTED: Final = {
+    # The summary of a row gives the reason, unless there is a longer one below.
+    **{row.name: row.summary.partition(": ")[2] for row in TABLE if row.unsupported and "|" not in row.name},
     "replicaof slaveof": "every node accepts writes, and replication is set up by the node's peers",
     "sync psync replconf": "it does not speak Redis's replication protocol; 'everwrite backup' copies the data",
     "failover": "nodes elect their leaders, and 'everwrite drain' moves traffic off a region",
     "migrate": "every node serves every key; DUMP and RESTORE copy a key to another server",
     "shutdown": "send SIGTERM to the node's process, which hands over its work first",
     "debug": "it exposes Redis's internals; EW.WHY explains a key",
-    "pfdebug pfselftest": "they examine Redis's encoding of HyperLogLogs, which is not used here",
-    "bf.scandump bf.loadchunk": "Bloom filters have another format than in Redis; COPY and backups keep them",
     "module|load module|loadex module|unload": "Redis modules cannot be loaded",
     "acl|load": "users are stored in the database; ACL SETUSER changes them in all regions",
 }
