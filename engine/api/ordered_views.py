@@ -173,7 +173,7 @@ class SortedSet(View):
 
         Raises IndexError when there is none.
         """
-        return rank_access.sorted_set_at(self._store, self.key, *_from_end(rank)) or self._no_rank(rank)
+        return rank_access.sorted_set_at(self._store, self.key, *_from_end(rank), False) or self._no_rank(rank)
 
     def ranks(
         self, start: int | None = None, stop: int | None = None, step: int | None = None
@@ -198,7 +198,7 @@ class SortedSet(View):
 
         Raises IndexError when there is none.
         """
-        return rank_access.sorted_set_pop_at(self._store, self.key, *_from_end(rank)) or self._no_rank(rank)
+        return rank_access.sorted_set_at(self._store, self.key, *_from_end(rank), True) or self._no_rank(rank)
 
     def discard_ranks(self, start: int | None = None, stop: int | None = None) -> int:
         """Remove the members with the ranks `[start:stop]` of a list, together as one update; returns how many.
@@ -219,10 +219,10 @@ class SortedSet(View):
         raise IndexError(f"sorted set {shown_key(self.key)} has no member with the rank {rank}")
 
     def _pop(self, from_end: bool) -> tuple[bytes, float]:
-        found = ordered_access.sorted_set_pop(self._store, self.key, from_end, 1)
+        found = rank_access.sorted_set_at(self._store, self.key, 0, from_end, True)
         if not found:
             raise KeyError(f"sorted set {shown_key(self.key)} is empty")
-        return found[0]
+        return found
 
 
 def _count(limit: SupportsIndex) -> int:

@@ -9,8 +9,7 @@ from libc.stdlib cimport free, malloc
 
 from everwrite.bindings.access cimport borrowed, released
 from everwrite.crdt.positions cimport place_name
-from everwrite.crdt.state cimport KIND_BOUNDED, KIND_SORTED_SET, SPACE_ELEMENT, element_key, wide_t
-from everwrite.keys.collections cimport op_remove_elements
+from everwrite.crdt.state cimport KIND_BOUNDED, SPACE_ELEMENT, element_key, wide_t
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.types.lists.sequences cimport AFTER_POSITION, AT_INDEX, BEFORE_POSITION, Items
@@ -104,64 +103,25 @@ def sorted_set_range(Store store not None, bytes key not None, double first, dou
 
     `after` None: from the first one; else only what comes behind member `after` at score `first`.
     """
-    cdef int status = Status.OK
+    cdef Members* it = NULL
+    cdef Slice member, edge = slice_of(NULL, 0) if after is None else bytes_slice(after)
+    cdef const Slice* behind = NULL if after is None else &edge
+    cdef double score = 0.0
+    cdef int status
+    found = []
     with nogil:
         store.lock()
+        status = members_open(store.keyspace, borrowed(key), first, last, reverse, behind, False, &it)
     try:
-        found = _members(store, key, first, last, reverse, after, limit, &status)
-    finally:
-        store.unlock()
-    store._check(status)
-    return found
-
-
-cdef list _members(
-    Store store, bytes key, double first, double last, bint reverse, bytes after, size_t limit, int* status
-):
-    """What `sorted_set_range` returns. Needs the lock."""
-    cdef Members* it = NULL
-    cdef Slice member
-    cdef Slice edge
-    cdef const Slice* behind = NULL
-    cdef double score = 0.0
-    found = []
-    if after is not None:
-        edge = bytes_slice(after)
-        behind = &edge
-    with nogil:
-        status[0] = members_open(store.keyspace, borrowed(key), first, last, reverse, behind, False, &it)
-    try:
-        while status[0] == 1 and len(found) < limit:
+        while status == 1 and len(found) < limit:
             with nogil:
-                status[0] = members_next(store.keyspace, it, &member, &score)
-            if status[0] == 1:
+                status = members_next(store.keyspace, it, &member, &score)
+            if status == 1:
                 found.append((member.data[: member.size], score))
     finally:
         members_close(store.keyspace, it)
-    return found
-
-
-def sorted_set_pop(Store store not None, bytes key not None, bint from_end, size_t limit):
-    """Take out up to `limit` members with the least (or, from the end, the greatest) scores: (member, score) each."""
-    cdef double first = float("inf") if from_end else float("-inf")
-    cdef Slice* slices = NULL
-    cdef int64_t removed = 0
-    cdef size_t count
-    cdef int status = Status.OK
-    with nogil:
-        store.lock()
-    try:
-        found = _members(store, key, first, -first, from_end, None, limit, &status)
-        count = len(found)
-        if status >= 0 and count:
-            members = [member for member, _ in found]
-            slices = bytes_slices(members)
-            with nogil:
-                status = op_remove_elements(store.keyspace, borrowed(key), KIND_SORTED_SET, slices, count, &removed)
-    finally:
-        free(slices)
         store.unlock()
-    store.committer.checked_commit(status)
+    store._check(status)
     return found
 
 

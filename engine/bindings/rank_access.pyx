@@ -14,10 +14,11 @@ from everwrite.keys.collections cimport op_cardinality, op_remove_elements
 from everwrite.replica.store cimport Store
 from everwrite.types.lists.sequences cimport Items
 from everwrite.types.sorted_sets.sorted_sets cimport (
-    Members, members_close, members_next, members_open, op_sorted_set_at, op_sorted_set_count, op_sorted_set_rank,
+    MemberRange, Selection, all_members, op_sorted_set_at, op_sorted_set_count, op_sorted_set_rank,
+    op_sorted_set_select,
 )
-from everwrite.util.arguments cimport bytes_slice, bytes_slices
-from everwrite.util.coding cimport Slice
+from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init
 from everwrite.util.status cimport Status
 
 cdef enum:
@@ -52,16 +53,25 @@ def sorted_set_count(Store store not None, bytes key not None, double first, dou
     return count
 
 
-def sorted_set_at(Store store not None, bytes key not None, uint64_t rank, bint from_end=False):
-    """The member with this rank, counted from the end or not, as (member, score); None beyond the ends."""
+def sorted_set_at(Store store not None, bytes key not None, uint64_t rank, bint from_end, bint remove):
+    """The (member, score) with this rank, counted from the end or not; None beyond the ends. `remove` takes it out."""
+    cdef Slice member
+    cdef int64_t removed = 0
     cdef int status = Status.OK
     with nogil:
         store.lock()
     try:
         found = _member_at(store, key, rank, from_end, &status)
+        if remove and found is not None:
+            member = bytes_slice(found[0])
+            with nogil:
+                status = op_remove_elements(store.keyspace, borrowed(key), KIND_SORTED_SET, &member, 1, &removed)
     finally:
         store.unlock()
-    store._check(status)
+    if remove:
+        store.committer.checked_commit(status)
+    else:
+        store._check(status)
     return found
 
 
@@ -95,7 +105,7 @@ cdef list _slice(Store store, bytes key, int kind, index, bint remove):
         if status >= 0:
             wanted = range(*index.indices(count))
             if TRAITS[kind].scored:
-                found = _members_in(store, key, wanted, &status)
+                found = _members_in(store, key, wanted, count, &status)
             else:
                 found = _items_in(store, key, wanted, &status)
         if status >= 0 and remove and found:
@@ -114,65 +124,23 @@ cdef list _slice(Store store, bytes key, int kind, index, bint remove):
     return found
 
 
-cdef list _members_in(Store store, bytes key, ranks, int* status):
-    """The members with the ranks of a `range`, all of which there are. Needs the lock."""
-    cdef Members* it = NULL
-    cdef Slice member
-    cdef Slice place
-    cdef double score = 0.0
-    cdef double last
-    cdef bint reverse = ranks.step < 0
-    cdef size_t apart = abs(ranks.step)
-    cdef size_t skipped = 0
-    cdef size_t left = len(ranks)
-    found = []
-    if left == 0:
-        return found
-    if apart > FAR_APART:
-        for rank in ranks:
-            each = _member_at(store, key, rank, False, status)
-            if each is None:
-                break
-            found.append(each)
-        return found
-    first = _member_at(store, key, ranks.start, False, status)
-    if first is None:
-        return found
-    place = bytes_slice(first[0])
-    score = first[1]
-    last = float("-inf") if reverse else float("inf")
-    with nogil:
-        status[0] = members_open(store.keyspace, borrowed(key), score, last, reverse, &place, True, &it)
+cdef list _members_in(Store store, bytes key, ranks, count, int* status):
+    """The members with the ranks of a `range`, all of which are among the set's `count`. Needs the lock."""
+    cdef MemberRange wanted = all_members(ranks.step < 0)
+    cdef Selection found
+    cdef Buffer memory
+    if abs(ranks.step) > FAR_APART or not ranks:
+        return [_member_at(store, key, rank, False, status) for rank in ranks if status[0] >= 0]
+    wanted.offset = count - 1 - ranks.start if wanted.reverse else ranks.start
+    wanted.limit = (len(ranks) - 1) * abs(ranks.step) + 1
+    buffer_init(&memory)
     try:
-        while status[0] == 1 and left:
-            with nogil:
-                status[0] = members_next(store.keyspace, it, &member, &score)
-            if status[0] == 1 and skipped == 0:
-                found.append((member.data[: member.size], score))
-                left -= 1
-            skipped = skipped - 1 if skipped else apart - 1
+        with nogil:
+            status[0] = op_sorted_set_select(store.keyspace, borrowed(key), &wanted, &memory, &found)
+        taken = range(0, found.count if status[0] > 0 else 0, abs(ranks.step))
+        return [(slice_bytes(found.members[at]), found.scores[at]) for at in taken]
     finally:
-        members_close(store.keyspace, it)
-    return found
-
-
-def sorted_set_pop_at(Store store not None, bytes key not None, uint64_t rank, bint from_end=False):
-    """Take out the member with this rank, counted from the end or not: (member, score), or None beyond the ends."""
-    cdef Slice member
-    cdef int64_t removed = 0
-    cdef int status = Status.OK
-    with nogil:
-        store.lock()
-    try:
-        found = _member_at(store, key, rank, from_end, &status)
-        if found is not None:
-            member = bytes_slice(found[0])
-            with nogil:
-                status = op_remove_elements(store.keyspace, borrowed(key), KIND_SORTED_SET, &member, 1, &removed)
-    finally:
-        store.unlock()
-    store.committer.checked_commit(status)
-    return found
+        buffer_free(&memory)
 
 
 # ---- sequences ----

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from everwrite.api.database import Database
 from everwrite.api.expiry import reap_stable
-from everwrite.bindings import access, ordered_access, register_access
+from everwrite.bindings import access, ordered_access, rank_access, register_access
 from everwrite.crdt.batch import decode_batch
 from everwrite.crdt.clock import merge
 from everwrite.errors import InsufficientRightsError, NotAnIntegerError, OverflowError, WrongTypeError
@@ -226,8 +226,8 @@ def execute_ordered(database: Database, request: Request) -> Reply:
         case Verb.SCORE_REMOVE:
             return access.remove_elements(database, key, "sorted set", request.names)
         case Verb.SCORE_POP:
-            popped = ordered_access.sorted_set_pop(database, key, amount < 0, 1)
-            return popped[0][0] if popped else None
+            popped = rank_access.sorted_set_at(database, key, 0, amount < 0, True)
+            return popped[0] if popped else None
         case Verb.BOUNDED_INCREMENT:
             return ordered_access.bounded_increment(database, key, int(values[0]), amount)
         case Verb.BOUNDED_DECREMENT:
