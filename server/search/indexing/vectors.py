@@ -325,8 +325,8 @@ class Vectors:
         # Vectors can move to another segment between two steps.
         while segment := next((each for each in self.segments if each.docs.intersect(docs)), None):
             some = docs & segment.docs
-            # A graph with a part of the vectors has fewer of the nearest, so it needs fewer candidates.
-            own_ef = math.ceil(ef * math.sqrt(len(some) / count))
+            # A graph with a part of the vectors has fewer of the nearest, unless they were loaded by topic.
+            own_ef = math.ceil(ef * max(math.sqrt(len(some) / count), 0.5))
             found = segment.search(vector, some, k, own_ef) if ef and isinstance(segment, _Graph) else None
             docs = docs - some
             if found is None:

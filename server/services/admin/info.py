@@ -281,7 +281,7 @@ _MODULE_LINES = [
 ]
 _DEFAULT = SECTIONS.keys() - {"commandstats", "latencystats", "everwrite", "nodes"}
 # Many clients send a plain INFO on each new connection. Only these of its sections are computed each time.
-_CURRENT = {"clients", "stats", "errorstats", "keyspace"}
+_CURRENT = {"clients", "persistence", "stats", "errorstats", "keyspace"}
 
 
 class Info:
@@ -303,8 +303,7 @@ class Info:
             names = {*SECTIONS}
         elif "default" in names:
             names = names | _DEFAULT
-        # Clients wait for the end of loading, so that must show at once.
-        write = self._section if wanted or self._host.frontend.loading else self._sampled_section
+        write = self._section if wanted else self._sampled_section
         if time.monotonic() >= self._sampled_at + SAMPLE_SECONDS:
             self._samples, self._sampled_at = {}, time.monotonic()
         return "\r\n".join([write(name, own.get(name, dict)) for name in SECTIONS if name in names])
