@@ -10,7 +10,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from unittest import mock
 
 import click
 
@@ -26,9 +25,8 @@ from everwrite.server.replication.protocol import protocol
 from everwrite.server.replication.protocol.wire.messages import Heartbeat
 from everwrite.server.services.inspection.lag_checks import CAUSES
 from everwrite.server.services.inspection.problems import PROBLEMS
-from everwrite.server.services.web.app import routes_of
 from everwrite.server.services.web.metrics import FAMILIES
-from everwrite.server.services.web.openapi import endpoints
+from everwrite.server.services.web.route_table import ROUTES
 from everwrite.server.tools.cmdline.cli import cli
 from everwrite.server.tools.cmdline.support.login import login_options
 from everwrite.server.tools.deployment.monitoring import alert_rules
@@ -383,7 +381,9 @@ def http_routes() -> str:
         return ", ".join(f"`{word}`" for word in words)
 
     data, notes, others = [], "", []
-    for method, path, summary, right, spec in endpoints(routes_of(mock.MagicMock())):
+    for declared in ROUTES:
+        method, path, summary, spec = declared.method, declared.path_format, declared.summary, declared.spec
+        right = declared.right.partition(" ")[0]
         if summary.startswith("For backups:"):  # only `everwrite backup` calls these
             continue
         query = [f"?{each.name}" for each in spec.query if each.name not in ("consistency", "max_staleness")]

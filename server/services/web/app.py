@@ -6,7 +6,6 @@ so that `/v1/keys/a%2Fwhy` is the key `a/why` and never the route `why` of the k
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -22,18 +21,12 @@ from everwrite.server.services.web.bodies import error_response, response_of
 from everwrite.server.services.web.error_responses import ApiError, response_to
 from everwrite.server.services.web.openapi import openapi_document
 from everwrite.server.services.web.route_table import ROUTES
-from everwrite.server.services.web.routing import DeclaredRoute
 from everwrite.server.services.web.transport.connection import FAILURE
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["make_app", "routes_of"]
-
-
-def routes_of(_node: HttpNode) -> Sequence[DeclaredRoute]:
-    """The routes of a node."""
-    return ROUTES
+__all__ = ["make_app"]
 
 
 def make_app(node: HttpNode) -> ASGIApp:

@@ -10,9 +10,9 @@ import msgspec
 
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.services.web.routing import DeclaredRoute
-from everwrite.server.services.web.specs import UNPARSED, Parameter, Spec
+from everwrite.server.services.web.specs import UNPARSED, Parameter
 
-__all__ = ["endpoints", "openapi_document"]
+__all__ = ["openapi_document"]
 
 _SCHEMAS: Final = "#/components/schemas/{name}"
 _BYTES: Final = {"schema": {"type": "string", "format": "binary"}}
@@ -31,11 +31,6 @@ _ERROR: Final = {
         }
     },
 }
-
-
-def endpoints(routes: Sequence[DeclaredRoute]) -> list[tuple[str, str, str, str, Spec]]:
-    """The method, path, summary, command of the right, and description of each route."""
-    return [(each.method, each.path_format, each.summary, each.right.partition(" ")[0], each.spec) for each in routes]
 
 
 def openapi_document(routes: Sequence[DeclaredRoute]) -> dict[str, Any]:

@@ -77,7 +77,7 @@ class Census:
     Attributes:
         types, databases: The keys by type and by database, without those that are `skipped` or `unread`.
         skipped: By reason, the number of keys that an import would leave out, and an example.
-        filters: Those among them that cannot be converted, up to 10,000, with the titles of their types.
+        sketches: Those among them that cannot be converted, up to 10,000, with the titles of their types.
         unread: The keys whose type or size the server would not tell.
         memory_bytes: The sum of MEMORY USAGE.
     """
@@ -87,7 +87,7 @@ class Census:
         self.types: dict[str, float] = {}
         self.databases: dict[int, float] = {}
         self.skipped: dict[str, tuple[float, str]] = {}
-        self.filters: dict[str, str] = {}
+        self.sketches: dict[str, str] = {}
         self.unread = self.memory_bytes = 0.0
         self._report = report
         self._random = random.Random(0)
@@ -104,9 +104,9 @@ class Census:
     def name_sketch(self, entry: Entry, sketch: ForeignSketch) -> None:
         """Note a key that cannot be converted, whether or not it is counted."""
         name = _shown(entry)
-        if len(self.filters) < _SKETCHES_MAX:
-            self.filters[name] = sketch.title
-        elif name not in self.filters:
+        if len(self.sketches) < _SKETCHES_MAX:
+            self.sketches[name] = sketch.title
+        elif name not in self.sketches:
             self.warn(f"only the first {_SKETCHES_MAX:,} {sketch.title}s are named")
 
     def warn(self, text: str) -> None:

@@ -143,8 +143,8 @@ def of_keys(census: Census) -> Iterator[Finding]:
     for reason, (count, example) in census.skipped.items():
         text = f"{plural(round(count), 'key')} would be left out, such as {example}: {reason}."
         yield Finding("data", "missing", "keys", text)
-    for name in census.filters:
-        yield Finding("data", "missing", "Bloom filter", f"The {name} would be left out.")
+    for name, title in census.sketches.items():
+        yield Finding("data", "missing", title, f"The {name} would be left out.")
     values = (piece.entry.value for each in census.strata.values() for piece in each.pieces if piece.entry)
     if any(isinstance(value, bytes) and value.startswith(b"HYLL") for value in values):
         yield Finding("data", "differs", "HyperLogLog", "It is a type of its own: TYPE answers hyperloglog.")
