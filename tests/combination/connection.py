@@ -14,6 +14,7 @@ NOT_APPLIED = ("UNAVAILABLE", "LOADING", "OVERLOADED", "BEHIND", "READTIMEOUT", 
 # Stored code replicates asynchronously. Each checkpoint requires that every node and lane can run it.
 NOT_APPLIED += ("NOSCRIPT", "ERR Function not found")
 NOT_APPLIED += ("TRYAGAIN the script used an undeclared key", "TRYAGAIN the leader is catching up")
+NOT_APPLIED += ("TRYAGAIN the node is catching up", "TRYAGAIN keys that the script does not declare")
 DISK_FULL = "MISCONF Errors writing to the log: the disk is full"
 # The nodes that may answer with it.
 NEAR_FULL_DISK = set()

@@ -44,6 +44,7 @@ from everwrite.server.requests.pubsub.recovered import Duplicates
 from everwrite.server.requests.pubsub.residency import names_key, without_key
 from everwrite.server.requests.pubsub.topics import (
     CHANNEL,
+    EXPIRED,
     FLUSH,
     REGIONAL,
     REGIONAL_SHARD,
@@ -420,9 +421,11 @@ class Router:
     def _send_matching(self, outlet: _Outlet, published: Published) -> None:
         if _are_uses(published.messages):
             self._send(outlet, published, published.messages)
-        elif any(outlet.interest.counts):
-            receivers = outlet.interest.receivers
-            self._send(outlet, published, [each for each in published.messages if receivers(each[0], each[1])])
+        elif any(outlet.interest.counts) or any(each[0] == EXPIRED for each in published.messages):
+            # Every node remembers the `expired` events, since their subscriber may move there in an election.
+            own, shared = outlet.interest.receivers, self.region.receivers
+            heard = [each for each in published.messages if (shared if each[0] == EXPIRED else own)(each[0], each[1])]
+            self._send(outlet, published, heard)
 
     def _send(self, outlet: _Outlet, envelope: Published, messages: Sequence[Publication]) -> None:
         """Send messages with the other fields of `envelope`."""

@@ -57,6 +57,8 @@ CONFIRM_SECONDS: Final = 1.0
 EXPIRY_SECONDS: Final = 0.02
 # A new leader announces the keys again that expired this long before its predecessor was last heard.
 REPLAY_SECONDS: Final = 0.25
+# One replica set without a leader must not keep the others from removing their expired keys.
+SHARDED_REPLAY_SECONDS_MAX: Final = 10.0
 # A node remembers so many `expired` events, to drop those that come again.
 EXPIRED_EVENTS_MAX: Final = 65_536
 PRELOAD_SECONDS: Final = 0.001
@@ -410,8 +412,10 @@ class PubSub:
 
     def _note_announced(self) -> None:
         """A leader announces expired keys for as long as it is heard. Its successor starts from there."""
-        if self._watches_expiry and not self._unled:
+        if self._watches_expiry:
             lag = max((self._silence(node) + REPLAY_SECONDS for node, _ in self._leaders.leaders), default=0.0)
+            lag_max = SHARDED_REPLAY_SECONDS_MAX if self._frontend.quorums.sharded else math.inf
+            lag = lag_max if self._unled else min(lag, lag_max)
             self._announced_ms = max(self._announced_ms, self._store.wall_ms() - 1000 * lag)
 
     def _cross(self, tag: int, messages: list[Publication]) -> None:
@@ -422,7 +426,7 @@ class PubSub:
         return [self.router.region] if regional else [self.router.region, *self.router.elsewhere]
 
     def _deliver_here(self, messages: Sequence[Publication]) -> None:
-        self.channels.deliver(self._without_repeats(messages))
+        self.channels.deliver([*self._without_repeats(messages)])
         self.tracking.deliver(messages)
 
     def _without_repeats(self, messages: Sequence[Publication]) -> Iterator[Publication]:

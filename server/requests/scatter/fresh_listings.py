@@ -123,13 +123,14 @@ class FreshListings:
             self._remote.call(node, LISTING, msgspec.msgpack.encode(request), seconds, done)
 
     async def gather(
-        self, command: Callable[[bytes], list[bytes]], seconds: float, *, at_leaders: bool, database: int = 0
+        self, command: Callable[[bytes, Vector], list[bytes]], seconds: float, *, at_leaders: bool, database: int = 0
     ) -> list[bytes]:
         """The RESP3 replies of nodes that cover each partition once. Raises `Unavailable`.
 
-        `command(bitmap)` gives the listing of some partitions; the bitmap is empty if one node lists all.
+        `command(bitmap, after)` gives the listing of some partitions; the bitmap is empty if one node lists all.
+        `after`: for another region, the positions that it has to show.
         """
-        if at_leaders and (relayed := await self.list_elsewhere(command(b""), seconds, database, 3)):
+        if at_leaders and (relayed := await self.list_elsewhere(partial(command, b""), seconds, database, 3)):
             return [relayed[1]]
         coordination, count = self._coordination, self._coordination.partitions
         send, receive = trio.open_memory_channel[tuple[str, "Outcome"]](math.inf)
@@ -150,7 +151,7 @@ class FreshListings:
                 )
             for node, share in shares.items():
                 bitmap = bitmap_of(share, count)
-                words = command(b"" if coordination.holds_all_keys and len(share) == count else bitmap)
+                words = command(b"" if coordination.holds_all_keys and len(share) == count else bitmap, {})
                 fresh = bitmap if at_leaders else None
                 self.call(node, words, seconds, partial(done, node), fresh=fresh, database=database, protocol=3)
             for _ in shares:
@@ -163,7 +164,7 @@ class FreshListings:
         return replies
 
     async def list_elsewhere(
-        self, words: list[bytes], seconds: float, database: int, protocol: int
+        self, command: Callable[[Vector], list[bytes]], seconds: float, database: int, protocol: int
     ) -> tuple[str, bytes] | None:
         """The node of another region that has run a listing, and its reply; or no node, and an error.
 
@@ -171,12 +172,13 @@ class FreshListings:
         """
         if not self._is_checking() or (nodes := self._stand_ins(database)) is None:
             return None
-        text, flags = request_in(database, words)
         with trio.move_on_after(seconds * WAITING_PART):
             pause = POLL_SECONDS
             while not await self._settle_all(pause):
                 if nodes and await self.catch_up():
-                    payload = msgspec.msgpack.encode(_Run(b"", text, protocol, flags, database, dict(self._applied())))
+                    after = dict(self._applied())
+                    text, flags = request_in(database, command(after))
+                    payload = msgspec.msgpack.encode(_Run(b"", text, protocol, flags, database, after))
                     request = Request(self._remote.ask, LISTING, payload, bytes, seconds)
                     if answers := (await call_peers(request, InTurn(lambda: nodes))).answers:
                         return answers.popitem()
@@ -236,19 +238,20 @@ class FreshListings:
                 return b""
             fetched = self._missed.known if self._leases.shown.catching_up else {}
             return msgspec.msgpack.encode(merge(self._leases.known(), fetched))
+        partitions, flags = decode_mask(request.partitions), request.flags & CONTEXT
         if request.after is not None:
             await self._await_standing_in(request.database, request.after)
+            return await self.list_here(request.command, request.protocol, seconds, flags) or NO_LEADER
         with trio.move_on_after(seconds * WAITING_PART) as waiting:
-            others = await self._led_elsewhere(decode_mask(request.partitions))
+            others = await self._led_elsewhere(partitions)
         if waiting.cancelled_caught:
             return NO_LEADER
         # The sender may be unable to reach the leader.
         if others and not (self._coordination.holds_all_keys and await self.catch_up()):
             bitmap = others.to_bytes(len(request.partitions), "little")
             return b"-UNSERVED this node does not lead the partitions %s\r\n" % bitmap.hex().encode()
-        partitions, flags = decode_mask(request.partitions), request.flags & CONTEXT
         may_be_partial = self._is_checking() and self._stand_ins(request.database) is not None
-        if may_be_partial and request.after is None and not await self._settle_all(seconds / 2):
+        if may_be_partial and not await self._settle_all(seconds / 2):
             return PARTIAL
         reply = await self.list_here(request.command, request.protocol, seconds, flags, partitions)
         return NO_LEADER if reply is None else reply

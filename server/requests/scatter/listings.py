@@ -65,7 +65,7 @@ class Listings:
             return
         number, protocol, seconds = client.id, client.protocol, client.take_patience(self._timeout_seconds)
         database = client.database
-        if elsewhere := await self._fresh.list_elsewhere(args, seconds, database, protocol):
+        if elsewhere := await self._fresh.list_elsewhere(lambda _after: args, seconds, database, protocol):
             self._reply(number, self._relayed(elsewhere[0], args, elsewhere[1]))
             return
         text, flags = request_in(database, args)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.rpc.questions import Questions
+    from everwrite.server.requests.rpc.region_calls import StatesReply
     from everwrite.server.requests.sessions.causal_sessions import Sessions
 
 __all__ = ["WholeReads"]
@@ -102,6 +103,7 @@ class WholeReads:
             sources = (each for region, each in replies if region in regions or (resyncing and not regions))
             wanted = self._sessions.merged(*(each.applied for each in sources))
             for _, reply in replies:
+                self._note_plain(reply)
                 wanted |= {origin: at for origin, at in reply.last_transactions.items() if origin in wanted}
             offered = merge(*(each.applied for _, each in replies))
             self._ahead = merge(wanted, {o: at for o, at in self._ahead.items() if at <= offered.get(o, 0)})
@@ -125,6 +127,11 @@ class WholeReads:
         self._shown = self._lacking(merge(self._shown, wanted), waived=False)
         self._ahead = merge(self._ahead, self._lacking(self._shown))
         self._tell_frontend()
+
+    def _note_plain(self, reply: StatesReply) -> None:
+        for origin, timestamp in reply.last_transactions.items():
+            if timestamp <= self._store.applied.get(origin, 0):
+                self._plain = merge(self._plain, {origin: reply.applied[origin]})
 
     def _positions_of(self, keys: Sequence[bytes]) -> dict[int, int]:
         return positions_in(self._store.question(keys))
@@ -157,9 +164,7 @@ class WholeReads:
             if (reply := await sources.fetch_ahead(group, positions, until)) is not None:
                 self.begin({})
                 fetched.append(reply.applied)
-                for origin, timestamp in reply.last_transactions.items():
-                    if timestamp <= self._store.applied.get(origin, 0):
-                        self._plain = merge(self._plain, {origin: reply.applied[origin]})
+                self._note_plain(reply)
 
         with trio.move_on_at(until):
             async with trio.open_nursery() as nursery:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import socket
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 import trio
 import trio.testing
 
-from everwrite.errors import ProtocolError
+from everwrite.errors import ProtocolError, Unavailable
 from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.replication.replicator.network.watchdog import Watchdog
 from everwrite.server.requests.rpc.rpc import Outcome
@@ -157,12 +158,20 @@ def fresh_listings(shown, positions=None, lag=0.0) -> FreshListings:
         ),
         applied=lambda: positions,
         missed=SimpleNamespace(incomplete=int),
-        arrivals=SimpleNamespace(reach=reach),
+        arrivals=SimpleNamespace(reach=reach, reach_writes=reach),
         quorum_positions=quorum_positions,
         is_checking=bool,
-        settle_all=None,
-        stand_ins=None,
+        settle_all=AsyncMock(return_value=True),
+        stand_ins=lambda _database: ["far/a"],
     )
+
+
+@pytest.mark.trio
+async def test_a_follower_lists_for_another_region_unless_it_lacks_that_ones_writes(autojump_clock):
+    request = msgspec.msgpack.encode([1, b"", b"DBSIZE", 2, 0, 0, {1: 5}])
+    assert await fresh_listings(FOLLOWER, {1: 5}, 0.1).serve(request, 2.0) == "here"
+    with pytest.raises(Unavailable):
+        await fresh_listings(FOLLOWER, {1: 5}, 60.0).serve(request, 2.0)
 
 
 @pytest.mark.parametrize(
