@@ -126,6 +126,7 @@ cdef class NativeLoop:
                 trio.lowlevel.remove_instrument(self._runnable)
                 gc.callbacks.remove(self._stalls.note_collection)
                 unistd.close(self._stalls.schedstat)
+                self._stalls.schedstat = -1
             if service in self._failures:
                 raise self._failures.pop(service)
 

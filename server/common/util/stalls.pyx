@@ -40,15 +40,6 @@ class Stall(NamedTuple):
     activity: str
 
 
-cdef int64_t _runnable_ns(int schedstat) noexcept nogil:
-    """How long a thread has waited for a CPU so far; 0 if the kernel does not say."""
-    cdef char text[96]
-    cdef char* second
-    text[max(pread(schedstat, text, sizeof(text) - 1, 0), 0)] = 0
-    strtoll(text, &second, 10)
-    return strtoll(second, NULL, 10)
-
-
 @cython.final
 cdef class Stalls:
     """The stalls of one event loop: `recent` ones, oldest first, and their `count` so far.
@@ -59,6 +50,7 @@ cdef class Stalls:
     def __cinit__(self):
         self.threshold_ns = STALL_MS * 1_000_000
         self.recent = deque(maxlen=STALLS_KEPT)
+        self.schedstat = -1
 
     def note_collection(self, str phase, _info):
         """A callback for `gc.callbacks`."""
@@ -69,13 +61,18 @@ cdef class Stalls:
 
     cdef void _sample(self) noexcept nogil:
         cdef rusage used
+        cdef char text[96]
+        cdef char* second
         getrusage(RUSAGE_THREAD, &used)
         self.sample_at_ns = ew_monotonic_ns() + self.threshold_ns // SAMPLES_PER_THRESHOLD
         self.usage.cpu_ns = 1000 * (
             1_000_000 * <int64_t>(used.ru_utime.tv_sec + used.ru_stime.tv_sec)
             + used.ru_utime.tv_usec + used.ru_stime.tv_usec
         )
-        self.usage.runnable_ns = _runnable_ns(self.schedstat)
+        # The second field is the wait for a CPU; 0 if the kernel does not say.
+        text[max(pread(self.schedstat, text, sizeof(text) - 1, 0), 0)] = 0
+        strtoll(text, &second, 10)
+        self.usage.runnable_ns = strtoll(second, NULL, 10)
         self.usage.collecting_ns = self.collecting_ns
         self.usage.disk_reads = used.ru_inblock + used.ru_majflt
 
