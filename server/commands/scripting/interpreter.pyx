@@ -456,7 +456,7 @@ cdef class Interpreter:
             call.aborted = True
             call.reply.out.size = self.job.mark
             reply_error(call.reply, b"TRYAGAIN keys that the script does not declare are changing their leader or "
-                        b"home; nothing was done")
+                        b"home, or are arriving in a resync; nothing was done")
         elif self.limits.aborted and rewinds:
             atomic_rewind(self.store.keyspace, &savepoint)
             _drop_messages(call, messages)

@@ -283,13 +283,6 @@ cdef class Frontend:
         """End each tick once its commands have written for `seconds`, but for at least one command. 0: no limit."""
         self.executor.round.write_ns = <int64_t>(seconds * 1e9)
 
-    def set_partial(self, bint partial, bint shown_ahead):
-        """Say which commands have to ask for whole transactions; see `QuorumReads`."""
-        if partial != self.reads.partial:
-            self.reads.ask_anew()
-            self.connections.wake_up()
-        self.reads.partial, self.reads.shown_ahead = partial, shown_ahead
-
     @property
     def loading(self):
         """Whether the store is bootstrapping; see `ClientControl.set_loading`."""
@@ -365,7 +358,7 @@ cdef class Frontend:
         return self.executor.script_scope.use_undeclared(key, writes)
 
     def use_listing(self):
-        """As `use_undeclared` for all keys. The command starts again when the leader has caught up."""
+        """As `use_undeclared` for all keys. The command starts again when the node has caught up."""
         return self.executor.script_scope.use_listing()
 
     def note_undeclared_write(self, key):
