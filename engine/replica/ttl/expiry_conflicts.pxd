@@ -1,14 +1,13 @@
 """Schedules the repair of renumbering_repairs.pxd, and that of a hidden bounded counter.
 
 Only a store that has updated the key repairs, with ordinary changes of its own. It does so at once, or queues the
-repair while it is read-only.
+repair while its disk is full. Clients cannot write then, so only keys that they have already updated are queued.
 
 Thread safety: `repair` takes the lock; the other methods need it.
 """
 
 from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.ttl.repair_table cimport RepairTable
 from everwrite.util.coding cimport Slice
 
 
@@ -17,7 +16,7 @@ cdef class ExpiryConflicts:
     cdef public bint enabled
     cdef list urgent                    # repairs that must precede the next change of their key
     cdef bint has_urgent
-    cdef RepairTable due
+    cdef dict due                       # by key, oldest first: the repairs that wait for disk space
 
     # As `merge.apply_change`, and queues the repair that the change calls for.
     cdef int apply(self, Slice body) noexcept nogil

@@ -9,7 +9,6 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, copied, is_own
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber, renumbering_repair
-from everwrite.replica.ttl.repair_table cimport RepairTable
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
@@ -49,10 +48,10 @@ cdef class ExpiryConflicts:
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys
         self.enabled = True
-        self.urgent = []
+        self.urgent, self.due = [], {}
 
     def __len__(self):
-        return 0 if self.due is None else len(self.due)
+        return len(self.due)
 
     cdef int apply(self, Slice body) noexcept nogil:
         cdef Change change
@@ -114,10 +113,10 @@ cdef class ExpiryConflicts:
                 try:
                     self._run(repair)
                 except ReadOnlyError:
-                    # The keyspace has no map yet when it gets its `ExpiryConflicts`.
-                    if self.due is None:
-                        self.due = RepairTable(self.keys.lsm)
-                    self.due.put((<Repair>repair).key, [*self.due.get((<Repair>repair).key), repair])
+                    waiting = self.due.setdefault((<Repair>repair).key, [])
+                    # Every further increment asks for the same repair.
+                    if not (waiting and type(repair) is type(waiting[len(waiting) - 1]) is _HiddenBound):
+                        waiting.append(repair)
             return Status.OK
         except BaseException as error:
             # Native callers take no exception.
@@ -130,10 +129,12 @@ cdef class ExpiryConflicts:
         with nogil:
             self.keys.lock()
         try:
-            while made < limit and (key := self.due.first()) is not None:
-                repairs = self.due.get(key)
+            while made < limit and self.due:
+                key, repairs = next(iter(self.due.items()))
                 self._run(repairs[0])
-                self.due.put(key, repairs[1:])
+                del repairs[0]
+                if not repairs:
+                    del self.due[key]
                 made += 1
         finally:
             self.keys.unlock()

@@ -1,6 +1,5 @@
 """The updates that repair conflicts; see expiry_repairs.pxd."""
 
-cimport cython
 from libc.stdint cimport uint8_t
 
 from everwrite.crdt.element_cursor cimport walk_element
@@ -13,7 +12,6 @@ cdef enum:
     ENTRY_PAGE_BYTES = 256 << 10
 
 
-@cython.auto_pickle(True)
 cdef class Repair:
     """An update of one key that is owed after a conflict."""
 

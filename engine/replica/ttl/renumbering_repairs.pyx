@@ -3,8 +3,6 @@
 A *path* is an element's name as a tuple of JSON steps; that of a list's item has one step.
 """
 
-cimport cython
-
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_WRITE, PART_ELEMENT, PART_ELEMENT_STATE, Change, Part, dot_at, floor_at, part_next,
 )
@@ -31,7 +29,6 @@ cdef enum:
     LONGEST_MOVED_BYTES_MIN = 1024
 
 
-@cython.auto_pickle(True)
 cdef class MovedItems(Repair):
     """Leaves one copy of each item that still exists."""
 

@@ -213,3 +213,19 @@ def test_renumbering_keeps_the_order_and_fits_one_change(item_bytes, least, most
     moved = [moves.get(name, name) for name in names]
     assert moved == sorted(set(filter(is_position, moved)))
     assert least <= len(moves) <= most
+
+
+@pytest.mark.slow
+def test_a_repair_waits_for_disk_space(monkeypatch):
+    ours, theirs, _ = renumbered(Items)
+    model = Items(ours).read()
+    model[model.index(Items(theirs).read()[1])] = 5000
+    Items(theirs).write(1, 5000)
+    with monkeypatch.context() as patch:
+        patch.setattr(theirs.disk, "has_room", lambda _, replicated: replicated)
+        theirs.disk.local_until = 1
+        send_changes(ours, theirs)
+        assert len(theirs.expiry_conflicts) == 1
+    assert (theirs.repair_expiry(), len(theirs.expiry_conflicts)) == (1, 0)
+    exchange(ours, theirs)
+    assert Items(ours).read() == Items(theirs).read() == model

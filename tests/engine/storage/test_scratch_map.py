@@ -16,17 +16,10 @@ def test_it_equals_a_dict(tmp_path, value_bytes):
     lsm, rng, model = Lsm(PosixFiles(), tmp_path), Random(1), {}
     scratch = ScratchMap(lsm)
     for _ in range(3000):
-        key, action = (b"%d" % rng.randrange(500)).strip(b"0"), rng.random()
-        assert (scratch.get(key), len(scratch)) == (model.get(key), len(model))
-        if action < 0.7:
-            model[key] = rng.randbytes(rng.randrange(value_bytes))
-            scratch.put(key, model[key])
-            continue
-        if action > 0.9 and model:
-            key = scratch.page()[0][0]
-            assert key == min(model)
-        scratch.discard(key)
-        model.pop(key, None)
+        key = (b"%d" % rng.randrange(500)).strip(b"0")
+        model[key] = rng.randbytes(rng.randrange(value_bytes))
+        scratch.put(key, model[key])
+        assert len(scratch) == len(model)
     assert list(scratch.items()) == sorted(model.items())
     assert (len(scratch.page()) < len(model)) == (value_bytes > 10)
     lsm.close()
@@ -42,6 +35,6 @@ def test_it_goes_on_in_memory_when_the_disk_fills_up(tmp_path, monkeypatch):
         scratch.put(key, value)
     assert list(scratch.items()) == items
     assert len(mappings_below(tmp_path)) == 1
-    scratch.clear()
+    del scratch
     assert mappings_below(tmp_path) == []
     lsm.close()

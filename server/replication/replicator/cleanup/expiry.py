@@ -26,7 +26,6 @@ from everwrite.server.replication.replicator.cleanup.garbage_collection import C
 
 __all__ = ["Expiry"]
 
-_REPAIR_REQUEST_MS = 1000
 # With all members present, removal takes less.
 _OVERDUE_MS = 5000
 # Cursors pass over the TTLs that are left to other stores for this long.
@@ -188,9 +187,6 @@ class Expiry:
 
     def _exchange_reports(self, database: Database, *, waiting: bool) -> None:
         reporter, now_ms = self._reporter, database.wall_ms()
-        if database.expiry_conflicts and abs(now_ms - reporter.wanted_ms) >= _REPAIR_REQUEST_MS:
-            # The answer shows that the writer's backlog has arrived.
-            reporter.report_clock(wanted_ms=now_ms)
         # A clock that has been set back invalidates what was reported and asked.
         reported_ms = reporter.clock_ms if reporter.clock_ms <= now_ms else 0
         if any(reported_ms < report.wanted_ms <= now_ms for report in self._reports.values()):
