@@ -80,7 +80,7 @@ class Lifetime:
 def last_lifetime(entries: list[Update], life: Lifetime, permanent: Collection[Update] = ()) -> Lifetime:
     """Entries whose intervals overlap are one lifetime."""
     last = (0, START)
-    for update in sorted(entries, key=lambda each: (each.entry.since, each.time)):
+    for update in sorted(entries, key=_since):
         entry, until = update.entry, inf if update in permanent else update.entry.until
         if (life.deadline, 0) <= entry.since:
             cut = max(life.cut, min(life.end, entry.since), entry.cut)
@@ -115,8 +115,8 @@ class View:
         self.runs = [each for each in self.entries if each.entry.role == "run"]
         stale = [each for each in self.entries if each not in self.runs and each.is_stale(born, has_register)]
         fresh = [each for each in self.entries if each not in self.runs and each not in stale]
-        begun = min((each.entry.since for each in fresh), default=START)
-        start = max(born, begun) if born == self.born else born
+        first = min(fresh, key=_since, default=None)
+        start = max(born, first.entry.since) if first and (born == self.born or first.entry.cut > born) else born
         old = last_lifetime(stale, Lifetime()) if stale else Lifetime()
         old_cut = min(old.end if START < old.end <= start else old.cut, start)
         permanent = [each for each in fresh if each.entry.role == "creation" and not _is_renewed(each.entry, fresh)]
@@ -203,6 +203,10 @@ def _outlasted(fresh: list[Update], stale: list[Update], life: Lifetime) -> tupl
 
 def _end(entry: Entry) -> Time:
     return (entry.until, 0) if entry.until else entry.cut
+
+
+def _since(update: Update) -> tuple[Time, Time]:
+    return update.entry.since, update.time
 
 
 def _time(update: Update) -> Time:

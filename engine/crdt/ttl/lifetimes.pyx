@@ -279,13 +279,13 @@ cdef uint64_t birth_of_value(const Head* head) noexcept nogil:
 
 
 cdef uint64_t _start_of_value(const Head* head, uint64_t born) noexcept nogil:
-    """The timestamp of the value's first write. A refill is born at the delete, but may begin much later."""
+    """The timestamp of the value's first write. A refill, or what follows an expired SET, begins after the birth."""
     cdef const TtlEntry* entry
     cdef size_t i
-    for i in range(head.record.count if born == head.record.born else 0):
+    for i in range(head.record.count):
         entry = &head.record.entries[i]
         if not (_is_stale(head, entry, born) or entry.is_run):
-            return max(born, entry.since)
+            return max(born, entry.since) if born == head.record.born or entry.cut > born else born
     return born
 
 

@@ -327,8 +327,10 @@ cdef uint64_t _unrecorded_creation(Keyspace keys, uint64_t stable) noexcept nogi
     cdef const Head* head = &keys.head
     if head.has_register and not head.tombstone:
         return 0 if _is_stable_dot(keys, head.dot) else head.dot.timestamp
+    if _is_node(keys) or head.has_register or head.lifetime.end:
+        return 0
     # After its first write, this store goes by its own run.
-    if _is_node(keys) or not _is_stable_dot(keys, Dot(keys.own_origin, head_context(head, keys.own_origin))):
+    if not _is_stable_dot(keys, Dot(keys.own_origin, head_context(head, keys.own_origin))):
         return 0
     cdef uint64_t oldest = _oldest_write(keys) if _newest_unstable_update(keys) else 0
     return oldest if oldest > stable else 0
@@ -511,14 +513,18 @@ cdef int _put_hidden_parts(Keyspace keys, bint with_register) noexcept nogil:
 
 cdef void _plan_end_of_set(Keyspace keys, LifetimePlan* plan) noexcept nogil:
     """The entries that a hidden SET has made stale must not apply once it is gone."""
+    cdef int64_t deadline = head_deadline(&keys.head)
     cdef const TtlEntry* entry
     cdef size_t i
     plan.born = birth_of_value(&keys.head)
-    for i in range(keys.head.record.count if head_deadline(&keys.head) else 0):
+    for i in range(keys.head.record.count if deadline or keys.head.lifetime.is_late else 0):
         entry = &keys.head.record.entries[i]
         if entry.basis < plan.born and (entry.is_creation or entry.follows_writes):
             plan.lists_entries = True
-            _plan_ttl(keys, head_deadline(&keys.head), plan)
+            if deadline:
+                _plan_ttl(keys, deadline, plan)
+            else:
+                _plan_start(keys, plan)
             return
 
 

@@ -206,6 +206,46 @@ def test_a_limiter_that_begins_with_a_set_ends(setter):
     assert a.kind(KEY) == b.kind(KEY) == "none"
 
 
+def test_increments_of_a_persisted_key_outlive_a_ttl_that_they_have_missed():
+    a, b = sharing(2, keys=())
+    access.increment(a, KEY, 1)
+    a.expire(KEY, 100)
+    a.persist(KEY)
+    send_changes(a, b)
+    a.expire(KEY, 10)
+    at(20, a, b)
+    access.increment(b, KEY, 100)
+    exchange(a, b)
+    assert [(db[KEY], db.ttl(KEY)) for db in (a, b)] == [(b"100", None)] * 2
+
+
+def test_an_expired_creation_does_not_show_beside_what_follows_an_expired_set():
+    a, b = sharing(2, keys=())
+    a.put(KEY, b"1000", ttl=10)
+    at(1, a, b)
+    access.increment(b, KEY, 100)
+    b.expire(KEY, 20)
+    at(30, a, b)
+    access.increment(a, KEY, 1)
+    exchange(a, b)
+    assert a[KEY] == b[KEY] == b"1"
+
+
+def test_the_removal_of_an_expired_set_does_not_undo_a_persist():
+    a, b, c = stores = sharing(3, keys=())
+    a.put(KEY, b"1000", ttl=10)
+    at(20, *stores)
+    access.increment(b, KEY, 1)
+    b.expire(KEY, 100)
+    send_changes(b, c)
+    c.persist(KEY)
+    access.increment(b, KEY, 1)
+    b.expire(KEY, 100)
+    for _ in range(2):
+        collect_garbage(*stores)
+    assert [(db[KEY], db.ttl(KEY)) for db in stores] == [(b"2", None)] * 3
+
+
 def test_a_write_outlives_a_ttl_that_a_new_key_got_later():
     a, b = sharing(2, keys=())
     a.set(KEY).add(b"old")

@@ -22,6 +22,7 @@ class Cluster:
     def __init__(self, seed):
         self.draw, self.now_ms = Random(seed), NOW_MS
         self.stores = sharing(2 + seed % 2, keys=())
+        self.ways = [stream_changes, send_changes, resync, anti_entropy]
 
     def wait(self, milliseconds):
         self.now_ms += milliseconds
@@ -29,7 +30,7 @@ class Cluster:
             db.set_time(self.now_ms)
 
     def deliver(self, sender, receiver):
-        self.draw.choice((stream_changes, send_changes, resync, anti_entropy))(sender, receiver)
+        self.draw.choice(self.ways)(sender, receiver)
 
     def steps(self, linked):
         """Yield a name for each step. In between, time passes, and the `linked` stores may meet or collect garbage."""
@@ -126,6 +127,8 @@ def no_write_is_lost_to_a_ttl_that_had_passed(cluster):
 
 
 def expired_content_does_not_become_permanent(cluster):
+    """No write overtakes its key's creation here. A TTL that has not seen a permanent creation loses to it."""
+    cluster.ways.remove(stream_changes)
     _, ttls = members_and_ttls(cluster)
     db = cluster.settle(LONG_MS)
     return [key for key in KEYS if any(seen & set(db.set(key)) for _, seen in ttls[key])]
