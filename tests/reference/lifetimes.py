@@ -274,11 +274,7 @@ class Replica:
         update.action, update.removes = "delete", set(view.writes)
         if view.deadline != inf and not _takes_updates(view):
             update.replaces, update.born = set(view.entries), update.time
-        else:
-            self._drop_creations(view, update, entry)
-
-    def _drop_creations(self, view, update, entry):
-        if view.deadline == inf and view.creations and not any(each.entry.until for each in view.entries):
+        elif view.deadline == inf and view.creations and not any(each.entry.until for each in view.entries):
             update.replaces = set(view.entries)
             update.entry = replace(entry, since=view.life.since) if entry.cut > START else None
 
@@ -351,8 +347,6 @@ class Replica:
 
     def _hdel(self, view, update, entry, name):
         update.removes = {each for each in view.shown if each.name == name}
-        if update.removes == set(view.shown):
-            self._drop_creations(view, update, entry)
         return bool(update.removes)
 
     _sadd, _srem = _hset, _hdel

@@ -9,11 +9,10 @@ from everwrite.crdt.change cimport (
     part_next, put_dot, put_register_end,
 )
 from everwrite.crdt.clock cimport Dot, vector_covers
-from everwrite.crdt.digest cimport element_item, sum_subtract
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_STRING, SPACE_USER, TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, Sum, TtlEntry, head_context,
+    KIND_BITS, KIND_STRING, SPACE_USER, TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_context,
     head_count, head_deadline, head_evicted, head_hides_writes, head_kind, register_deadline, row_live, rows_find,
 )
 from everwrite.crdt.ttl.lifetimes cimport (
@@ -44,8 +43,6 @@ cdef struct Intent:
     bint writes             # an element
     bint counts             # it increments the string or an element
     bint removes
-    int cleared             # a mask of kinds
-    size_t removed          # elements
     bint sets_sibling
     bint ends_ttl
     bint gives_ttl
@@ -119,10 +116,7 @@ cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
         if part.tag == PART_ELEMENT:
             intent.counts |= part.flags & ELEMENT_TOTAL != 0
             intent.writes |= part.flags & ELEMENT_WRITE != 0
-            intent.removed += part.flags == 0
             intent.sets_sibling |= part.flags != 0 and TRAITS[part.kind].replaced
-        elif part.tag == PART_CLEAR:
-            intent.cleared |= part.kind
         elif part.tag == PART_COUNTER:
             intent.counts = True
         elif part.tag == PART_EXPIRY:
@@ -276,23 +270,6 @@ cdef void _plan_delete(Keyspace keys, const Intent* intent, LifetimePlan* plan) 
         _plan_start(keys, plan)
 
 
-cdef int _empties_key(Keyspace keys, const Change* change, const Intent* intent) noexcept nogil:
-    """Whether a delta that adds nothing removes the last elements."""
-    cdef int status, kind = head_kind(&keys.head)
-    cdef Reader r = reader_of(change.parts)
-    cdef Sum left = keys.head.sum
-    cdef Part part
-    if intent.cleared >> kind & 1 or not 0 < head_count(&keys.head, kind) <= intent.removed:
-        return intent.cleared >> kind & 1
-    # A command may name an element twice, so the count alone proves nothing.
-    while part_next(&r, &part) == 1:
-        if part.tag == PART_ELEMENT:
-            if (status := keys.load_element(part.kind, part.name)) < 0:
-                return status
-            sum_subtract(&left, element_item(&keys.element, part.kind, part.name))
-    return left.low == 0 and left.high == 0
-
-
 cdef void _plan_removal(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
     """The removal of an expired key. Unless it is stable, concurrent updates must end with the key."""
     plan.actions, plan.removes_hidden = REPLACES_ENTRIES | ADDS_ENTRY, intent.removes
@@ -344,6 +321,7 @@ cdef uint64_t _awaited_entry(Keyspace keys, const Intent* intent, uint64_t stabl
     cdef const Head* head = &keys.head
     cdef const Lifetime* life = &head.lifetime
     cdef const TtlEntry* entry
+    cdef bint outdates
     cdef size_t i
     # Every replica gets this origin's own TTL before the write.
     if life.dot.origin == keys.own_origin and life.deadline and not life.is_late:
@@ -352,7 +330,9 @@ cdef uint64_t _awaited_entry(Keyspace keys, const Intent* intent, uint64_t stabl
     for i in range(head.record.count):
         entry = &head.record.entries[i]
         if entry.is_run:
-            awaited = max(awaited, entry.since) if entry.since > stable else awaited
+            # A write must not pass for one of this origin's increments.
+            outdates = intent.writes and entry.dot.origin == keys.own_origin and entry.written != entry.dot.timestamp
+            awaited = max(awaited, entry.since) if entry.since > stable or outdates else awaited
         elif entry.dot.origin == keys.own_origin and entry.is_creation and intent.writes:
             continue    # only a creator's increments can end with a TTL that it has missed
         elif (entry.until != 0 if life.deadline else entry.is_creation) and not _is_stable_dot(keys, entry.dot):
@@ -464,7 +444,6 @@ cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
     if intent.is_finished:
         return Status.OK
     cdef bint adds = intent.sets or intent.writes or intent.counts
-    cdef int status = Status.OK
     memset(&plan, 0, sizeof(plan))
     plan.lists_entries, plan.entry.dot, plan.entry.cut = True, change.dot, head.lifetime.cut
     plan.entry.since = plan.entry.basis = change.dot.timestamp
@@ -486,14 +465,12 @@ cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
         plan.entry.is_evicted = intent.evicts
     elif adds:
         _plan_update(keys, &intent, &plan)
-    elif _has_creation(head) and not head_deadline(head) and (status := _empties_key(keys, change, &intent)) > 0:
-        _plan_delete(keys, &intent, &plan)
     if (intent.folds or (adds and not (intent.sets or intent.ends_ttl))) and _has_unrecorded_birth(keys):
         plan.born = max(plan.born, birth_of_value(head))
 
-    status = min(status, 0)
+    cdef int status = Status.OK
     if plan.removes_hidden and head_hides_writes(head):
-        status = status or _put_hidden_parts(keys, not (intent.sets or intent.deletes))
+        status = _put_hidden_parts(keys, not (intent.sets or intent.deletes))
     if plan.actions or plan.born or (head.has_record and intent.gives_ttl and not register_deadline(head)):
         status = status or _put_plan(keys, &plan)
     return status

@@ -99,27 +99,48 @@ EMPTYINGS = {
 
 
 @pytest.mark.parametrize("empty", EMPTYINGS.values(), ids=EMPTYINGS)
-def test_an_emptied_creation_leaves_a_concurrent_one_its_ttl(empty):
+def test_an_emptied_creation_does_not_make_a_concurrent_one_permanent(empty):
     a, b = sharing(2, keys=())
     a.set(KEY).add(b"x", b"y")
     empty(a)
     at(1, a, b)
     b.set(KEY).add(b"expires")
     b.expire(KEY, 10)
+    b.set(KEY).add(b"expires too")
     exchange(a, b)
-    assert a.ttl(KEY) == b.ttl(KEY) == 10
-
-
-def test_a_removal_that_names_a_member_twice_does_not_pass_for_the_last():
-    a, b = sharing(2, keys=())
-    a.set(KEY).add(b"x", b"y")
-    assert access.remove_elements(a, KEY, "set", [b"x", b"x"]) == 1
-    b.set(KEY).add(b"expires")
-    b.expire(KEY, 10)
+    assert empty is not EMPTYINGS["delete"] or a.ttl(KEY) == b.ttl(KEY) == 10
     at(20, a, b)
     for _ in range(2):
         collect_garbage(a, b)
-    assert set(a.set(KEY)) == {b"y"}
+    assert a.kind(KEY) == b.kind(KEY) == "none"
+
+
+def test_a_write_stays_although_the_creator_has_emptied_the_key():
+    creator, writer, expiring = stores = sharing(3, keys=())
+    creator.set(KEY).add(b"x")
+    send_changes(creator, writer)
+    writer.set(KEY).add(b"stays")
+    creator.set(KEY).remove(b"x")
+    expiring.set(KEY).add(b"expires")
+    expiring.expire(KEY, 10)
+    at(20, *stores)
+    for _ in range(2):
+        collect_garbage(*stores)
+    assert [set(db.set(KEY)) for db in stores] == [{b"stays"}] * 3
+
+
+def test_a_late_write_stays_although_the_creation_has_become_stable_since_a_late_increment():
+    a, b = sharing(2, keys=())
+    a.map(KEY).increment(b"hits", 1)
+    send_changes(a, b)
+    b.expire(KEY, 10)
+    at(20, a, b)
+    created = {a.origin: a.last_timestamp}
+    a.map(KEY).increment(b"hits", 1)
+    a.raise_horizon(created)
+    a.map(KEY)[b"new"] = b"1"
+    exchange(a, b)
+    assert a.map(KEY)[b"new"] == b.map(KEY)[b"new"] == b"1"
 
 
 @every_request
