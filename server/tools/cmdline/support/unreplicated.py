@@ -61,7 +61,7 @@ def _show_outage(listing: Listing, found: Any) -> None:
         click.echo(json.dumps({"kind": "outage", **found}))
     for each in writes:
         if shown == MISSED_SHOWN and not listing.is_json:
-            listing.note(f"  ... --output json shows the first {len(writes)}")
+            listing.note(f"  ... --output json shows {len(writes)} of the {bound}{count} writes")
             break
         summary = f"written by {each['node']} at {shown_time(each['at_ms'])}"
         shown += listing.add(LostWrite("missed", *_name_of(each["key"]), None, name, each["at_ms"], summary, each))
@@ -75,7 +75,7 @@ def _show_void(listing: Listing, rule: str, entries: Any) -> None:
         region, at_ms = each["loser"]["region"], each["loser"]["at_ms"]
         summary = f"written at {shown_time(at_ms)}, ID {each['id']}"
         details = {name: each[name] for name in ("id", "rule")}
-        listing.add(LostWrite("void", *_name_of(each["key"]), each["type"], region, at_ms, summary, details))
+        listing.add(LostWrite("void", each["database"], each["name"], each["type"], region, at_ms, summary, details))
     if len(entries) == VOID_SHOWN:
         echo_line(f"`everwrite conflicts list --rule {rule} --until MS` shows older entries", err=True)
 

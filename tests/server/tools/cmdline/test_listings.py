@@ -26,8 +26,8 @@ TAKEN = {
     "sealed": [{"written_by": "apac", "at_ms": AT_MS}],
 }  # fmt: skip
 VOID = {
-    "id": "1f", "key": shown_bytes(database_prefix(2) + b"job"), "rule": "lost", "type": "string",
-    "loser": {"region": "us", "at_ms": AT_MS},
+    "id": "1f", "key": shown_bytes(database_prefix(1) + b"job"), "rule": "lost", "type": "string",
+    "loser": {"region": "us", "at_ms": AT_MS}, "database": 2, "name": {"text": "job"},
 }  # fmt: skip
 
 
