@@ -35,6 +35,7 @@ from everwrite.server.replication.protocol.wire.request_flags import BLOCKING, L
 from everwrite.server.replication.protocol.wire.request_kinds import AT_HOME
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
 from everwrite.server.requests.homes.forwarding.leaders import HomeLeaders
+from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_write
 from everwrite.server.requests.homes.forwarding.messages import (
     RESULTS,
     Acks,
@@ -482,7 +483,12 @@ class HomeForwarder:
         if cut is None or not origin or not isinstance(shipment.work, Forward):
             return Result(Status.UNKNOWN)
         # The new home also adopts what other regions hold beyond the cut.
-        return _NOT_RUN if max(cut, self._store.applied.get(origin, 0)) <= shipment.since else Result(Status.UNKNOWN)
+        if max(cut, applied := self._store.applied.get(origin, 0)) <= shipment.since:
+            return _NOT_RUN
+        keys = [key for _, keys, writes in shipment.commands() if writes for key in keys]
+        can_tell = cut <= applied and not self._frontend.quorums.sharded
+        is_lost = can_tell and left_no_write(self._store, shipment.work.requests, keys, origin, shipment.since)
+        return _NOT_RUN if is_lost else Result(Status.UNKNOWN)
 
     def _partition(self, key: bytes, leader: Leader) -> int:
         return self._store.placement.partition_of(key, leader.bits) if leader.bits else 0
