@@ -14,7 +14,7 @@ _ADDS: Final = Merge(
     "give the key a home.",
 )
 _LIMITS: Final = "The error rate must be at least 1e-12, and the capacity at most 100 billion."
-_OTHER_FORMAT: Final = "Not supported: filters have another format than in Redis"
+_OTHER_FORMAT: Final = "Not supported: Bloom filters have another format than in Redis; COPY and backups keep them"
 
 ROWS: tuple[Row, ...] = (
     Row("bf.reserve", -4, "write denyoom fast", "@bloom", "1.0.0", "Create an empty Bloom filter",
