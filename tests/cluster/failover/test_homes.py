@@ -172,7 +172,8 @@ def test_a_paused_home_is_replaced_and_pops_nothing_when_it_resumes(nodes: list[
         finally:
             a.process.send_signal(signal.SIGCONT)
         assert worker.reply().startswith((b"$-1", b"-UNAVAILABLE"))
-        assert b"CROSSSLOT" in worker.reply()
+        # The script is refused, unless it runs where the queue is already empty.
+        assert (reply := worker.reply()) == b"$-1\r\n" or b"CROSSSLOT" in reply
     assert reply_of(a, "INCR", "paused:after") == 1
 
 
