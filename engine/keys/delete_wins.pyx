@@ -198,7 +198,10 @@ cdef int guard_overwrite(Keyspace keys) noexcept nogil:
     if vector_covers(keys.key_horizon(), dot.origin, dot.timestamp) or keys.key.data[0] != SPACE_USER:
         return Status.OK
     change_parse(buffer_slice(&keys.delta), &change)
-    if _effects_of(&change) != ADDS or not (may_yield(keys) and keys.includes(dot.origin, dot.timestamp)):
+    # Only a new document begins with a tombstone although its key is absent.
+    cdef int effects = _effects_of(&change)
+    cdef bint adds = effects == ADDS or (effects == OVERWRITES and keys.absent)
+    if not (adds and may_yield(keys) and keys.includes(dot.origin, dot.timestamp)):
         return Status.OK
     return put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 1) or put_dot(&keys.delta, dot)
 

@@ -4,18 +4,18 @@ cimport cython
 from libc.math cimport isfinite
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport ELEMENT_WRITE
+from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_TOMBSTONE, put_register
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.positions cimport Place, place_at_end, place_between, place_name
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_JSON, KIND_NONE, MAX_KEY, Element, ElementDot, Row, element_clear, element_live, head_count,
-    head_deadline, rows_find,
+    register_deadline, rows_find,
 )
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.delete_wins cimport may_yield
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, put_delete, put_element, put_element_total, put_removals,
-    put_tombstone, remove_last_elements,
+    begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, put_tombstone,
+    remove_last_elements,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free
@@ -355,13 +355,11 @@ cdef bytes _item_step(JsonDocument document, const Place* place, uint64_t index,
 
 cdef int put_root_removals(Keyspace keys) noexcept nogil:
     cdef bint replaces = not keys.expired and head_count(&keys.head, KIND_JSON) != 0
-    cdef Dot last = keys.head.dot
-    cdef bint follows_delete = keys.absent and not vector_covers(keys.key_horizon(), last.origin, last.timestamp)
-    # A tombstone defeats the ordered edits that this store has not seen. But it would undo the renewal of a TTL, and
-    # give a new document the TTL that a recent delete has missed.
-    if may_yield(keys) and not (keys.yields or follows_delete or head_deadline(&keys.head)):
-        return put_delete(keys, False)
-    return put_removals(keys, KIND_NONE if replaces else KIND_JSON)
+    cdef int status = put_removals(keys, KIND_NONE if replaces else KIND_JSON)
+    # A tombstone defeats the ordered edits that this store has not seen. It would also end a TTL from release 0.6.
+    if keys.yields or not may_yield(keys) or (replaces and register_deadline(&keys.head)):
+        return status
+    return status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
 
 
 cdef int put_json_runs(Keyspace keys, bytes prefix, const Place* place, list runs) except? -1:

@@ -34,6 +34,7 @@ sends = pytest.mark.parametrize("send", [stream_changes, send_state])
 def open_region(number, now_ms=START_MS, **options):
     store = open_store(number, now_ms=now_ms, log_keep_bytes=1 << 30, **options)
     siblings.set_peers(store, other_regions=True)
+    store.enable_lifetime_records()
     return store
 
 
@@ -267,6 +268,51 @@ def test_the_values_of_a_concurrent_document_win(three, before, path, value, exp
     collect_garbage(*three)
     assert [store.json(KEY).get() for store in three] == [expected | {"a": 4}] * 3
     assert all(store.verify().ok for store in three)
+
+
+@sends
+@pytest.mark.parametrize("ttl", [None, 20, 900])
+@pytest.mark.parametrize("path", ["$", "$.b"])
+def test_a_concurrent_document_wins_and_follows_a_concurrent_ttl(three, path, ttl, send):
+    home, west, south = three
+    west.json(KEY).set("$", DOCUMENT)
+    west.expire(KEY, 100)
+    settle(three)
+    if ttl:
+        south.expire(KEY, ttl)
+    expected = PLAIN, shown(south).expiry_ms
+    tick(three)
+    west.json(KEY).set("$", PLAIN)
+    tick(three)
+    with ordered(home):
+        home.json(KEY).set(path, {"b": 3})
+    settle(three, send)
+    assert [visible(store) for store in three] == [expected] * 3
+
+
+@sends
+@pytest.mark.parametrize("ending", ["delete", "expiry"])
+def test_a_new_document_wins_without_the_old_ttl(three, ending, send):
+    home, west, _ = three
+    west.json(KEY).set("$", DOCUMENT)
+    west.expire(KEY, 100)
+    settle(three)
+    if ending == "delete":
+        west.delete(KEY)
+    settle(three)
+    if ending == "delete":
+        with ordered(home):
+            home.json(KEY).set("$", {"b": 3})
+    else:
+        with ordered(home):
+            home.json(KEY).set("$.b", 3)
+            home.expire(KEY, 1000)
+        for store in three:
+            store.set_time(store.now_ms() + 200_000)
+    west.json(KEY).set("$", PLAIN)
+    assert west.ttl(KEY) is None
+    settle(three, send)
+    assert [store.json(KEY).get() for store in three] == [PLAIN] * 3
 
 
 def test_an_ordered_edit_keeps_the_type_of_a_container_that_only_traces_show(three):
