@@ -64,11 +64,13 @@ def create(run, rng, databases, fault=None):
 
 def _alter_through_alias(cluster, region, database, name):
     change = partial(_change, cluster, region, database)
-    change(("FT.ALIASADD", "first", name), "Alias already exists")
-    change(("FT.ALTER", "first", "SCHEMA", "ADD", "$.added", "AS", "added", "TAG"), "Duplicate field in schema - added")
-    change(("FT.ALIASUPDATE", "second", name), None)
-    change(("FT.ALIASDEL", "first"), "Alias does not exist")
-    change(("FT.SEARCH", "second", "@added:{none}"), None)
+    # A region that lags would still have a shared alias, for the index before.
+    first, second = f"first-{name}", f"second-{name}"
+    change(("FT.ALIASADD", first, name), "Alias already exists")
+    change(("FT.ALTER", first, "SCHEMA", "ADD", "$.added", "AS", "added", "TAG"), "Duplicate field in schema - added")
+    change(("FT.ALIASUPDATE", second, name), None)
+    change(("FT.ALIASDEL", first), "Alias does not exist")
+    change(("FT.SEARCH", second, "@added:{none}"), None)
 
 
 def drop_and_create(run, rng, fault):
