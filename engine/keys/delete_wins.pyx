@@ -29,6 +29,7 @@ cdef enum Effect:
     ADDS = 1                # content
     OVERWRITES = 2          # it is a SET or a delete
     REPLACES = 4            # it is the record of a replacement
+    REFILLS = 8             # a document's new root follows its tombstone
 
 
 cdef inline bint _has_unstable_delete(Keyspace keys) noexcept nogil:
@@ -106,7 +107,9 @@ cdef int _effects_of(const Change* change) noexcept nogil:
     while part_next(&r, &part) == 1:
         if part.tag == PART_REGISTER and part.flags == REGISTER_TOMBSTONE:
             # The tombstone of a replacement belongs to the updates before it, and must not defeat them.
-            return REPLACES if part_next(&r, &part) == 1 and part.tag == PART_REPLACEMENT else OVERWRITES
+            if part_next(&r, &part) == 1 and part.tag == PART_REPLACEMENT:
+                return REPLACES
+            return OVERWRITES | (REFILLS if part.tag == PART_ELEMENT and part.flags else 0)
         if part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags == 0):
             return OVERWRITES | ADDS
         if part.tag == PART_COUNTER or (part.tag == PART_ELEMENT and part.flags):
@@ -198,9 +201,8 @@ cdef int guard_overwrite(Keyspace keys) noexcept nogil:
     if vector_covers(keys.key_horizon(), dot.origin, dot.timestamp) or keys.key.data[0] != SPACE_USER:
         return Status.OK
     change_parse(buffer_slice(&keys.delta), &change)
-    # Only a new document begins with a tombstone although its key is absent.
     cdef int effects = _effects_of(&change)
-    cdef bint adds = effects == ADDS or (effects == OVERWRITES and keys.absent)
+    cdef bint adds = effects == ADDS or (effects & REFILLS and keys.absent)
     if not (adds and may_yield(keys) and keys.includes(dot.origin, dot.timestamp)):
         return Status.OK
     return put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 1) or put_dot(&keys.delta, dot)

@@ -8,6 +8,7 @@ from typing import Any
 
 from everwrite.server.common.settings.ordering import WITHOUT_WITNESS, local_order_hint
 from everwrite.server.requests.homes.order_use import PREFIXES_MAX, RoundTrips
+from everwrite.util.quantities import plural
 
 __all__ = ["ordering_notes"]
 
@@ -24,7 +25,7 @@ def ordering_notes(homes: Iterable[Mapping[str, Any]], round_trips: Iterable[Rou
         counts[trips.database, trips.pattern] += trips.count
         prefixes.setdefault(trips.pattern, set()).add(trips.prefix)
     for (number, pattern), count in counts.most_common(PREFIXES_MAX):
-        note = f"{pattern} in database {number}: about {count:,} round trips in the last minute"
+        note = f"{pattern} in database {number}: about {plural(count, 'round trip')} in the last minute"
         # One node may know of other keys with the prefix.
         if prefix := min(prefixes[pattern]):
             note += f". {local_order_hint(prefix)}"

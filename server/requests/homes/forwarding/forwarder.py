@@ -25,17 +25,17 @@ from msgspec.structs import replace
 from everwrite.crdt.database_keys import database_prefix, is_regional_id
 from everwrite.errors import ProtocolError, Recovering, Unavailable
 from everwrite.server.commands.handlers.command_table import is_write, keys_of
-from everwrite.server.commands.resp.resp import split_replies
+from everwrite.server.commands.resp.resp import RespParser, split_replies
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.messages import Forward
-from everwrite.server.replication.protocol.wire.request_flags import BLOCKING, LEADERLESS, RELAY
+from everwrite.server.replication.protocol.wire.request_flags import BLOCKING, CONTEXT, LEADERLESS, RELAY
 from everwrite.server.replication.protocol.wire.request_kinds import AT_HOME
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
 from everwrite.server.requests.homes.forwarding.leaders import HomeLeaders
-from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_write
+from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_effect
 from everwrite.server.requests.homes.forwarding.messages import (
     RESULTS,
     Acks,
@@ -485,9 +485,11 @@ class HomeForwarder:
         # The new home also adopts what other regions hold beyond the cut.
         if max(cut, applied := self._store.applied.get(origin, 0)) <= shipment.since:
             return _NOT_RUN
-        keys = [key for _, keys, writes in shipment.commands() if writes for key in keys]
+        keys = {key for _, keys, writes in shipment.commands() if writes for key in keys}
+        skipped = bool(shipment.work.flags & CONTEXT)
+        commands = [words[skipped:] for words in RespParser().feed(shipment.work.requests)]
         can_tell = cut <= applied and not self._frontend.quorums.sharded
-        is_lost = can_tell and left_no_write(self._store, shipment.work.requests, keys, origin, shipment.since)
+        is_lost = can_tell and left_no_effect(self._store, commands, keys, origin, shipment.since)
         return _NOT_RUN if is_lost else Result(Status.UNKNOWN)
 
     def _partition(self, key: bytes, leader: Leader) -> int:

@@ -3,7 +3,7 @@
 import hiredis
 import pytest
 
-from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_write
+from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_effect
 from tests.support.stores import open_store, stream_changes
 
 SCRIPT = ("evalsha", "0" * 40, 1, "lock")
@@ -20,6 +20,10 @@ def transaction(words):
         (("SET", "lock", 1, "NX"), lambda home: home.put(b"lock", b"1"), False),
         (("GETDEL", "lock"), lambda home: home.delete(b"lock"), False),
         (transaction(("SETNX", "lock", 1)), lambda home: home.put(b"other", b""), True),
+        (("SET", "lock", "copy", "NX"), lambda home: home.put(b"other", b""), True),
+        (transaction(("PUBLISH", "channel", "hello")), lambda home: home.put(b"other", b""), False),
+        (("EW.EXEC", 1, b"EVAL inline 1 lock\r\n", "", "lock"), lambda home: home.put(b"undeclared", b""), False),
+        (("EW.ONCE", "id", *SCRIPT), lambda home: home.put(b"undeclared", b""), False),
         (SCRIPT, lambda home: home.put(b"undeclared", b""), False),
         (("FCALL", "f", 1, "lock"), lambda home: home.put(b"undeclared", b""), False),
         (transaction(SCRIPT), lambda home: home.put(b"undeclared", b""), False),
@@ -32,4 +36,5 @@ def test_only_writes_that_it_can_have_made_count(words, later_write, runs_again)
         since = home.applied[home.origin]
         later_write(home)
         stream_changes(home, here)
-        assert left_no_write(here, hiredis.pack_command(words), [b"lock"], home.origin, since) == runs_again
+        commands = [[each if isinstance(each, bytes) else str(each).encode() for each in words]]
+        assert left_no_effect(here, commands, {b"lock"}, home.origin, since) == runs_again
