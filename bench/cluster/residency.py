@@ -6,7 +6,6 @@ python -m bench.cluster.residency
 from __future__ import annotations
 
 import argparse
-import json
 import random
 import tempfile
 from pathlib import Path
@@ -26,7 +25,7 @@ PIPELINE = 100
 def ask(lab: Lab, region: str, path: str, body: object = None) -> Any:
     """The reply to a GET, or with a `body` to a POST."""
     address = f"{HOST}:{lab.port(region, 'http')}"
-    return call_node(address, "POST", path, json.dumps(body).encode()) if body else call_node(address, "GET", path)
+    return call_node(address, "POST", path, body) if body else call_node(address, "GET", path)
 
 
 def counters(lab: Lab) -> list[int]:

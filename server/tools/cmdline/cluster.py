@@ -199,7 +199,7 @@ def _plan(address: str, region: str, members: list[Member]) -> Any:
         {"name": each.node, "address": each.address, "weight": each.weight, "rack": each.rack, "roles": each.roles}
         for each in peers
     ]
-    plan = call_node(address, "POST", "/v1/ring/plan", json.dumps({"add": added}).encode())
+    plan = call_node(address, "POST", "/v1/ring/plan", {"add": added})
     if plan["region"] != region:
         raise ConfigError(f"--node: {address} is in region {plan['region']}, not in {region}")
     return plan

@@ -14,7 +14,16 @@ from everwrite.errors import ConfigError, DeadlineError, UnreachableError
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS, rank
 from everwrite.server.tools.cmdline.serve import show
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, Seconds, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import (
+    DRY_RUN_NOTE,
+    Seconds,
+    echo_json,
+    echo_line,
+    echo_result,
+    output_option,
+    shown_time,
+    stacked,
+)
 from everwrite.server.tools.cmdline.support.plans import (
     approve,
     dry_run_option,
@@ -40,26 +49,28 @@ wait_option = click.option(
     help="How long to wait until changed residency rules are enforced. The change goes on afterwards.",
 )  # fmt: skip
 force_option = click.option("--force", is_flag=True, help="Override the refusals that offer this.")
+_change_options = stacked(
+    dry_run_option, yes_option, force_option, expect_option, wait_option, node_option, output_option
+)
 
 
-class _ConfigGroup(click.Group):
+class _WithSettings(click.Command):
+    """A command whose help ends with the main settings."""
+
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        _list_main_settings(formatter)
+        from everwrite.server.common.settings.global_settings import KINDS, paths
+
+        kinds = dict(zip(paths(), KINDS.values(), strict=True))
+        with formatter.section("Main cluster settings"):
+            formatter.write_dl(
+                [(path, f"{kinds[path].meaning} [{kinds[path].allowed}]") for path in MAIN_CLUSTER_SETTINGS]
+            )
+        with formatter.section("Main node settings, which `everwrite serve --help` describes"):
+            formatter.write_text(", ".join(MAIN_NODE_SETTINGS))
 
 
-class _SetCommand(click.Command):
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        _list_main_settings(formatter)
-
-
-def _list_main_settings(formatter: click.HelpFormatter) -> None:
-    from everwrite.server.common.settings.global_settings import KINDS, paths
-
-    kinds = dict(zip(paths(), KINDS.values(), strict=True))
-    with formatter.section("Main cluster settings"):
-        formatter.write_dl([(path, f"{kinds[path].meaning} [{kinds[path].allowed}]") for path in MAIN_CLUSTER_SETTINGS])
-    with formatter.section("Main node settings, which `everwrite serve --help` describes"):
-        formatter.write_text(", ".join(MAIN_NODE_SETTINGS))
+class _ConfigGroup(_WithSettings, click.Group):
+    pass
 
 
 @click.group(cls=_ConfigGroup)
@@ -85,9 +96,6 @@ def get(paths: tuple[str, ...], address: str, output: str) -> None:
     Shows all that are set, the main ones first, or those at or below each PATH.
     """
     found = call_node(address, "GET", "/v1/config")
-    if output == "json" and not paths:
-        click.echo(json.dumps(found, indent=2))
-        return
     settings = settings_by_path(found["settings"])
     chosen = {
         path: value
@@ -96,25 +104,17 @@ def get(paths: tuple[str, ...], address: str, output: str) -> None:
     }
     if paths and not chosen:
         raise ConfigError(f"{', '.join(paths)}: not set in version {found['version']}")
-    if output == "json":
-        click.echo(json.dumps(chosen, indent=2))
-        return
-    if not paths:
-        _tell(found)
-    for path in sorted(chosen, key=lambda path: (rank(path), path)):
-        echo_line(f"{path}={setting_text(chosen[path])}")
+    lines = [f"{path}={setting_text(chosen[path])}" for path in sorted(chosen, key=lambda path: (rank(path), path))]
+    if paths:
+        echo_result(output, chosen, *lines)
+    else:
+        echo_result(output, found, _summary(found), *lines)
 
 
-@config.command("set", cls=_SetCommand)
+@config.command("set", cls=_WithSettings)
 @click.argument("pairs", nargs=-1, metavar="[PATH=VALUE ...]")
 @click.option("--file", type=click.Path(path_type=Path), help="TOML, or JSON (.json), with the complete settings.")
-@dry_run_option
-@yes_option
-@force_option
-@expect_option
-@wait_option
-@node_option
-@output_option
+@_change_options
 def set_settings(
     pairs: tuple[str, ...],
     file: Path | None,
@@ -141,20 +141,14 @@ def set_settings(
             body["settings"] = nested(flat(content))
         except ConfigError as error:
             raise ConfigError(f"{file}: {error}") from None
-    body |= _conditions(expect, force=force)
+    body |= {"expect": expect, "force": force}
     _change(address, body, review(address, {"config": body}, output, dry_run=dry_run, yes=yes), wait, output)
 
 
 @config.command()
 @click.argument("version", type=click.IntRange(1))
 @click.option("--with-nodes", is_flag=True, help="Also return the rings to the nodes of that version.")
-@dry_run_option
-@yes_option
-@force_option
-@expect_option
-@wait_option
-@node_option
-@output_option
+@_change_options
 def rollback(
     version: int,
     with_nodes: bool,
@@ -176,7 +170,7 @@ def rollback(
         # Unlike a file, an earlier version does not omit a residency rule by accident.
         removed = settings_by_path(kept[max(kept)]).keys() - settings_by_path(kept[version]).keys()
         body["changes"] = {path: None for path in removed if path.endswith((".regions", ".standby"))}
-    body |= _conditions(expect, force=force)
+    body |= {"expect": expect, "force": force}
     if not dry_run:
         _change(address, body, approve(address, {"config": body}, yes=yes), wait, output)
         return
@@ -210,7 +204,7 @@ def history(address: str, output: str) -> None:
     """
     versions = call_node(address, "GET", "/v1/config/history")
     if output == "json":
-        click.echo(json.dumps(versions, indent=2))
+        echo_json(versions)
         return
     for number, each in enumerate(versions):
         _tell_version(each, versions[number - 1] if number else None)
@@ -242,11 +236,7 @@ def _tell_differences(before: Any, after: Any, output: str) -> None:
     from everwrite.server.common.settings.global_settings import differences
 
     found = differences(settings_by_path(before), settings_by_path(after))
-    if output == "json":
-        click.echo(json.dumps([{"path": path, "before": old, "after": new} for path, old, new in found], indent=2))
-        return
-    for line in _lines(found):
-        echo_line(line)
+    echo_result(output, [{"path": path, "before": old, "after": new} for path, old, new in found], *_lines(found))
 
 
 @config.command()
@@ -260,8 +250,8 @@ def lead(region: str, address: str, output: str, force: bool) -> None:
     Works also when the current leader is down. A majority of the regions must agree, or etcd if it is used. Changes
     that the previous leader has not committed are discarded.
     """
-    body = json.dumps({"region": region, "force": force}).encode()
-    _tell_found(call_node(address, "POST", "/v1/config/lead", body), output)
+    found = call_node(address, "POST", "/v1/config/lead", {"region": region, "force": force})
+    echo_result(output, found, _summary(found))
 
 
 @config.command()
@@ -291,16 +281,12 @@ def watch(address: str, output: str) -> None:
         time.sleep(LOOK_SECONDS)
 
 
-def _conditions(expect: int | None, *, force: bool) -> dict[str, object]:
-    return {"expect": expect, "force": True} if force else {"expect": expect}
-
-
 def _change(address: str, body: dict[str, Any], confirmed: int | None, wait: int, output: str) -> None:
     from everwrite.server.common.settings.residency_settings import rules_in
 
     body = body if confirmed is None else body | {"expect": confirmed}
-    found = call_node(address, "POST", "/v1/config", json.dumps(body).encode())
-    _tell_found(found, output)
+    found = call_node(address, "POST", "/v1/config", body)
+    echo_result(output, found, _summary(found))
     is_complete = "settings" in body or "version" in body
     concerns_rules = is_complete or any(path.endswith((".regions", ".standby", ".keeper")) for path in body["changes"])
     if concerns_rules and (rules := rules_in(settings_by_path(found["settings"]))):
@@ -342,16 +328,9 @@ def settings_by_path(tables: Any) -> dict[str, Any]:
     return found
 
 
-def _tell_found(found: Any, output: str) -> None:
-    if output == "json":
-        click.echo(json.dumps(found, indent=2))
-    else:
-        _tell(found)
-
-
-def _tell(found: Any) -> None:
+def _summary(found: Any) -> str:
     who = f"{found['leader']} leads in term {found['term']}" if found["leader"] else "no settings have been made yet"
-    echo_line(f"version {found['version']}, {who}")
+    return f"version {found['version']}, {who}"
 
 
 def _tell_version(each: Mapping[str, Any], before: Mapping[str, Any] | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -14,7 +15,16 @@ from everwrite.errors import ConfigError, ServerError
 from everwrite.server.tools.cmdline.support.expelled import expelled_options, recover
 from everwrite.server.tools.cmdline.support.lost_writes import bytes_of
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option, refuse_options, shown_time
+from everwrite.server.tools.cmdline.support.options import (
+    echo_json,
+    echo_line,
+    echo_result,
+    echo_table,
+    output_option,
+    refuse_options,
+    shown_time,
+    stacked,
+)
 from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
@@ -77,16 +87,10 @@ def _set_policy(address: str, prefix: str, given: dict[str, str], output: str, *
         f"buckets.{prefix}.{name}": given.get(name) or unset for name, unset in (("policy", "none"), ("resolver", None))
     }
     review(address, {"config": {"changes": changes}}, output, dry_run=dry_run)
-    _tell_buckets(call_node(address, "POST", "/v1/buckets", json.dumps({"prefix": prefix, **given}).encode()), output)
-
-
-def _tell_buckets(buckets: Any, output: str) -> None:
-    if output == "json":
-        click.echo(json.dumps(buckets, indent=2))
-        return
+    buckets = call_node(address, "POST", "/v1/buckets", {"prefix": prefix, **given})
     rows = [("prefix", "policy", "resolver")]
     rows += [(each["prefix"], each["policy"], each["resolver"] or "-") for each in buckets]
-    click.echo(columns(rows))
+    echo_table(output, buckets, rows)
 
 
 # ---- the journal ----
@@ -97,23 +101,17 @@ def conflicts() -> None:
     """List and restore writes that lost or were set aside."""
 
 
-def _filters(command: Any) -> Any:
-    for option in (
-        click.option(
-            "--limit",
-            type=click.IntRange(1, 10_000),
-            default=100,
-            show_default=True,
-            help="Maximum number of conflicts.",
-        ),
-        click.option("--until", "until_ms", type=int, metavar="MS", help="Resolved before this Unix time in ms."),
-        click.option("--since", "since_ms", type=int, metavar="MS", help="Resolved since this Unix time in ms."),
-        click.option("--rule", type=click.Choice(RULES, case_sensitive=False), help="Resolved by this rule."),
-        click.option("--region", help="The losing write came from this region."),
-        click.option("--prefix", help="Only keys with this prefix."),
-    ):
-        command = option(command)
-    return command
+_limit_option = partial(
+    click.option, "--limit", type=click.IntRange(1, 10_000), show_default=True, help="Maximum number of conflicts."
+)
+_filters = stacked(
+    click.option("--prefix", help="Only keys with this prefix."),
+    click.option("--region", help="The losing write came from this region."),
+    click.option("--rule", type=click.Choice(RULES, case_sensitive=False), help="Resolved by this rule."),
+    click.option("--since", "since_ms", type=int, metavar="MS", help="Resolved since this Unix time in ms."),
+    click.option("--until", "until_ms", type=int, metavar="MS", help="Resolved before this Unix time in ms."),
+    _limit_option(default=100),
+)
 
 
 def _find(address: str, **filters: Any) -> Any:
@@ -160,9 +158,6 @@ def show_conflicts(
         show_unreplicated(address, output, region=filters["region"], prefix=filters["prefix"])
         return
     found = _find(address, **filters)
-    if output == "json":
-        click.echo(json.dumps(found, indent=2))
-        return
     rows = [("id", "key", "rule", "lost", "written in", "at", "won")]
     for each in found:
         loser, winner = each["loser"], each["winner"]
@@ -172,7 +167,7 @@ def show_conflicts(
                 f"{WHOLE_KEY_RULES.get(each['rule']) or _shown(winner['value'])} in {_place(winner)}",
             )
         )  # fmt: skip
-    click.echo(columns(rows))
+    echo_table(output, found, rows)
 
 
 @conflicts.command("show")
@@ -180,7 +175,7 @@ def show_conflicts(
 @node_option
 def show_conflict(name: str, address: str) -> None:
     """Show one conflict in full, as JSON."""
-    click.echo(json.dumps(call_node(address, "GET", f"/v1/conflicts/{quote(name, safe='')}"), indent=2))
+    echo_json(call_node(address, "GET", f"/v1/conflicts/{quote(name, safe='')}"))
 
 
 @conflicts.command()
@@ -249,9 +244,7 @@ def _is_json_path(conflict: Any) -> bool:
 @click.option("--bucket", "prefix", required=True, help="The bucket's key prefix.")
 @click.option("--policy", required=True, metavar="lww|siblings|custom:MODULE:FUNCTION", help="The policy to try.")
 @click.option("--apply", "applies", is_flag=True, help="Also set the policy for the bucket.")
-@click.option(
-    "--limit", type=click.IntRange(1, 10_000), default=1000, show_default=True, help="Maximum number of conflicts."
-)
+@_limit_option(default=1000)
 @node_option
 @output_option
 def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, output: str) -> None:
@@ -268,14 +261,13 @@ def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, ou
         whole = call_node(address, "GET", f"/v1/conflicts/{each['id']}")
         rows.append((_key_of(whole), _shown(whole["winner"]["value"]), _otherwise(whole, name, resolver)))
     if output == "json":
-        click.echo(json.dumps([dict(zip(rows[0], row, strict=True)) for row in rows[1:]], indent=2))
+        echo_json([dict(zip(rows[0], row, strict=True)) for row in rows[1:]])
     else:
         differ = sum(row[1] != row[2] for row in rows[1:])
         click.echo(columns([rows[0], *(row for row in rows[1:] if row[1] != row[2])]))
         echo_line(f"{differ} of {plural(len(rows) - 1, 'conflict')} would have been resolved differently")
     if applies:
-        body = json.dumps({"prefix": prefix, "policy": name, "resolver": resolver}).encode()
-        call_node(address, "POST", "/v1/buckets", body)
+        call_node(address, "POST", "/v1/buckets", {"prefix": prefix, "policy": name, "resolver": resolver})
         echo_line(f"{prefix} has the policy {name} now", err=output == "json")
 
 
@@ -327,11 +319,7 @@ def why(key: str, database: int, address: str, output: str | None) -> None:
             for line in call_node(address, "GET", f"/v1/cluster/key?{query}")["rules"]:
                 echo_line(line)
         raise
-    if not as_text:
-        click.echo(json.dumps(found, indent=2))
-        return
-    for line in _explanation(found):
-        echo_line(line)
+    echo_result("text" if as_text else "json", found, *_explanation(found))
 
 
 def _explanation(found: Any) -> list[str]:

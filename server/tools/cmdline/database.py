@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable
 from typing import Any
 
 import click
 
 from everwrite.server.tools.cmdline.support.node_api import await_order, node_option, require_named_node
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import echo_json, echo_line, echo_result, output_option, stacked
 from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
@@ -22,9 +20,10 @@ __all__ = ["database"]
 NUMBER = click.IntRange(0, 15)
 
 
-def instance_arguments(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the arguments that name an instance, `--node` and `--output`."""
-    return click.argument("number", type=NUMBER)(click.argument("region")(node_option(output_option(command))))
+# The arguments that name an instance, `--node` and `--output`.
+instance_arguments = stacked(
+    click.argument("number", type=NUMBER), click.argument("region"), node_option, output_option
+)
 
 
 _merge_option = click.option(
@@ -105,7 +104,7 @@ def discard(number: int, region: str | None, address: str, output: str, force: b
     REGION is needed for a regional database; without it, NUMBER 0 means all buckets.
     """
     found = _post(address, "discard", database=number, region=region, force=force)
-    click.echo(json.dumps(found, indent=2) if output == "json" else f"deleted {plural(found['keys'], 'sealed key')}")
+    echo_result(output, found, f"deleted {plural(found['keys'], 'sealed key')}")
 
 
 def _merging(merge: bool) -> dict[str, Any]:
@@ -113,12 +112,12 @@ def _merging(merge: bool) -> dict[str, Any]:
 
 
 def _post(address: str, action: str, **body: object) -> Any:
-    return await_order(address, "POST", f"/v1/databases/{action}", json.dumps(body).encode())
+    return await_order(address, "POST", f"/v1/databases/{action}", body)
 
 
 def _tell_served(found: Any, output: str) -> None:
     if output == "json":
-        click.echo(json.dumps(found, indent=2))
+        echo_json(found)
         return
     number, region = found["database"], found["region"]
     if found.get("expelled"):

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import click
 
 from everwrite.server.tools.cmdline.cli import EXIT_DAMAGED
-from everwrite.server.tools.cmdline.support.options import output_option
-from everwrite.util.terminal import escape_lines
+from everwrite.server.tools.cmdline.support.options import echo_result, output_option
 
 __all__ = ["doctor"]
 
@@ -34,10 +32,6 @@ def doctor(ctx: click.Context, path: Path, to: Path | None, output: str) -> None
     from everwrite.tools.doctor import diagnose, salvage
 
     report, saved = salvage(path, to) if to is not None else (diagnose(path), None)
-    if output == "json":
-        click.echo(json.dumps(report.to_dict() | ({"salvaged": saved.to_dict()} if saved else {}), indent=2))
-    else:
-        click.echo(escape_lines(str(report)))
-        if saved:
-            click.echo(escape_lines(str(saved)))
+    text = f"{report}\n{saved}" if saved else str(report)
+    echo_result(output, report.to_dict() | ({"salvaged": saved.to_dict()} if saved else {}), *text.split("\n"))
     ctx.exit(0 if report.ok else EXIT_DAMAGED)

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
 import click
 
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.support.options import output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import echo_table, output_option, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
     yes_option,
 )
-from everwrite.util.terminal import columns
 
 __all__ = ["home"]
 
@@ -105,10 +101,10 @@ def _move_ordered(address: str, database: str, body: dict[str, object], output: 
     if database not in ("all", *map(str, range(DATABASES))):
         raise click.UsageError(f"--ordered takes `all` or a number from 0 to {DATABASES - 1}, not {database!r}")
     body |= {} if database == "all" else {"database": int(database)}
-    homes = call_node(address, "POST", "/v1/homes/ordered", json.dumps(body).encode())
+    homes = call_node(address, "POST", "/v1/homes/ordered", body)
     rows = [(x["name"], x["region"], "pinned" if x["pinned"] else "follows the use", x["failover"]) for x in homes]
     titles = "commands", "home", "placement", "failover"
-    click.echo(json.dumps(homes, indent=2) if output == "json" else columns([titles, *rows]))
+    echo_table(output, homes, [titles, *rows])
 
 
 def _keys(prefix: str, *, database: bool) -> dict[str, object]:
@@ -131,13 +127,7 @@ def _move(
 ) -> None:
     body = {**fields, "region": region, "force": force}
     review(address, {"homes": [body]}, output, dry_run=dry_run, yes=yes)
-    _tell(call_node(address, "POST", "/v1/homes", json.dumps(body).encode()), output)
-
-
-def _tell(homes: Any, output: str) -> None:
-    if output == "json":
-        click.echo(json.dumps(homes, indent=2))
-        return
+    homes = call_node(address, "POST", "/v1/homes", body)
     rows = [("prefix", "home", "since", "failover")]
     for each in homes:
         since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
@@ -145,4 +135,4 @@ def _tell(homes: Any, output: str) -> None:
         since += ", being sealed: writes wait" if each.get("sealing") else ""
         name = f"database {each['database']}" if each.get("database") else each["prefix"]
         rows.append((name, each["region"] or "any region", since, each.get("failover", "manual")))
-    click.echo(columns(rows))
+    echo_table(output, homes, rows)

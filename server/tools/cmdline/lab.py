@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from everwrite.errors import EverwriteError
 from everwrite.server.tools.cmdline.serve import parent_pid_option
-from everwrite.server.tools.cmdline.support.options import output_option
+from everwrite.server.tools.cmdline.support.options import echo_result, output_option
 
 if TYPE_CHECKING:
     from everwrite.server.tools.labs.control import Answer
@@ -25,14 +23,10 @@ LAB_SECONDS_MAX = 30.0
 LAB_START_SECONDS_MAX = 150.0
 
 
-def data_option[Command: Callable[..., Any]](command: Command) -> Command:
-    """The lab's folder. The group has it too, so that it may stand before the command's name."""
-    return click.option(
-        "--data",
-        metavar="DIR",
-        type=click.Path(path_type=Path),
-        help=f"Directory of the lab.  [default: {DEFAULT_LAB}]",
-    )(command)
+# The group has it too, so that it may stand before the command's name.
+data_option = click.option(
+    "--data", metavar="DIR", type=click.Path(path_type=Path), help=f"Directory of the lab.  [default: {DEFAULT_LAB}]"
+)
 
 
 @click.group(invoke_without_command=True)
@@ -199,14 +193,10 @@ def failover(region: str | None, data: Path | None) -> None:
 @output_option
 def status(data: Path | None, output: str) -> None:
     """Show the nodes and the links."""
-    found = _call(data, "status").status
     import msgspec
 
-    if found is None:
-        raise EverwriteError("the lab's reply has no status: it may run another version")
-    if output == "json":
-        click.echo(json.dumps(msgspec.to_builtins(found), indent=2))
-        return
     from everwrite.server.tools.labs.view import status_text
 
-    click.echo(status_text(found))
+    if (found := _call(data, "status").status) is None:
+        raise EverwriteError("the lab's reply has no status: it may run another version")
+    echo_result(output, msgspec.to_builtins(found), *status_text(found).split("\n"))

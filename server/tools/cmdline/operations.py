@@ -7,7 +7,7 @@ import json
 import click
 
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import echo_json, echo_line, output_option
 
 __all__ = ["operations"]
 
@@ -23,12 +23,12 @@ def operations(cancel: str | None, address: str, output: str) -> None:
     exports and restores. Each is shown with its progress, and the nodes that it waits for.
     """
     if cancel is not None:
-        found = call_node(address, "POST", "/v1/operations/cancel", json.dumps({"id": cancel}).encode())
+        found = call_node(address, "POST", "/v1/operations/cancel", {"id": cancel})
         echo_line(json.dumps(found) if output == "json" else f"cancelled {found['id']} ({found['subject']})")
         return
     found = call_node(address, "GET", "/v1/operations")
     if output == "json":
-        click.echo(json.dumps(found, indent=2))
+        echo_json(found)
         return
     for each in found["operations"]:
         echo_line(f"{each['id']} ({each['subject']}): {each['phase']}, {each['done']} of {each['total']} done")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -11,7 +10,7 @@ import click
 from everwrite.errors import AuthenticationError, EverwriteError, ServerError
 from everwrite.server.common.planning.ownership_groups import grouped
 from everwrite.server.tools.cmdline.support.node_api import await_order, node_option
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import echo_json, echo_line, output_option, shown_time
 from everwrite.server.tools.cmdline.support.unreplicated import instance_name
 from everwrite.util.terminal import columns
 
@@ -45,7 +44,7 @@ def ownership(address: str, output: str, exact: bool) -> None:
     homes, instances, buckets = map(fetch, ("/v1/homes", "/v1/databases", "/v1/buckets"))
     if output == "json":
         if rows or not errors:
-            click.echo(json.dumps([_with_details(row, homes, instances, buckets) for row in rows], indent=2))
+            echo_json([_with_details(row, homes, instances, buckets) for row in rows])
     else:
         titles = "name", "scope", "home", "failover", "policy", "keys", "size", "limit", "unreplicated", "stored in"
         if rows or not errors:

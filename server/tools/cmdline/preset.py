@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -16,7 +15,7 @@ from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.tools.cmdline.config import settings_by_path
 from everwrite.server.tools.cmdline.data.transfer import reporting, source_of, source_options
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, require_named_node
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_json, echo_line, output_option
 from everwrite.server.tools.cmdline.support.plans import (
     approve,
     preview,
@@ -47,7 +46,7 @@ def show(names: tuple[str, ...], output: str) -> None:
 
     presets = dict(find(name, read_preset) for name in names) or catalog()
     if output == "json":
-        click.echo(json.dumps(msgspec.to_builtins(presets), indent=2))
+        echo_json(msgspec.to_builtins(presets))
     else:
         _explain(presets)
 
@@ -110,19 +109,19 @@ def apply(
         else:
             approve(address, {"config": body, "homes": moves})
             if changes:
-                call_node(address, "POST", "/v1/config", json.dumps(body).encode())
+                call_node(address, "POST", "/v1/config", body)
     for path, value in changes.items():
         tell(f"+ {path}={value}")
     for move in moves:
         if not dry_run:
-            call_node(address, "POST", "/v1/homes", json.dumps(move).encode())
+            call_node(address, "POST", "/v1/homes", move)
         tell(f"+ the home of {move['prefix']} is {home}" + f", with {failover} failover" * bool(failover))
     for path, value in kept.items():
         tell(f"LEFT OUT: {path} stays {value}; remove that setting to use the preset's")
     if dry_run or not (changes or moves):
         tell(DRY_RUN_NOTE if dry_run else "nothing to change")
     if output == "json":
-        click.echo(json.dumps({"changes": changes, "homes": moves, "kept": kept, "dry_run": dry_run}, indent=2))
+        echo_json({"changes": changes, "homes": moves, "kept": kept, "dry_run": dry_run})
 
 
 @preset.command()
@@ -147,7 +146,7 @@ def suggest(source: str, sample: int, own: tuple[str, ...], output: str, **files
     unknown, captured = ({str(each): len(each.names) for each in groups} for groups in (found.unknown, found.captured))
     if output == "json":
         shown = found._asdict() | {"unknown": unknown, "captured": captured, "warnings": report.warnings}
-        click.echo(json.dumps(shown, indent=2))
+        echo_json(shown)
         return
     _list("optional presets that fit, by keys and channels", found.presets)
     _list("unknown keys and channels", unknown)

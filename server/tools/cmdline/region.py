@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import json
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +12,15 @@ import click
 
 from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, poll_task
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import (
+    DRY_RUN_NOTE,
+    echo_json,
+    echo_line,
+    echo_result,
+    echo_table,
+    output_option,
+    shown_time,
+)
 from everwrite.server.tools.cmdline.support.plans import (
     approve,
     confirm,
@@ -22,7 +29,6 @@ from everwrite.server.tools.cmdline.support.plans import (
     yes_option,
 )
 from everwrite.util.quantities import plural
-from everwrite.util.terminal import columns
 
 __all__ = ["region"]
 
@@ -54,7 +60,7 @@ def drain(name: str, to: str, address: str, output: str, force: bool, dry_run: b
         return
     approve(address, {"drain": {"region": name, "to": to}})
     again = f"`everwrite region drain {name} --to {to}` resumes it, `everwrite region restore {name}` undoes it"
-    body = json.dumps({"region": name, "to": to, "force": force}).encode()
+    body = {"region": name, "to": to, "force": force}
     with _when_cut_short(f"the node continues the operation: `everwrite status` shows if {name} is drained"):
         found = call_node(address, "POST", "/v1/regions/drain", body)
         while found["state"] == "running" and not found["drained"]:
@@ -71,7 +77,7 @@ def drain(name: str, to: str, address: str, output: str, force: bool, dry_run: b
             "stopped permanently, `everwrite region converged` should succeed"
         )
     if output == "json":
-        click.echo(json.dumps(call_node(address, "GET", "/v1/regions"), indent=2))
+        echo_json(call_node(address, "GET", "/v1/regions"))
     else:
         echo_line(f"{name} has no unreplicated writes: it can be stopped, and expelled if it will not return")
 
@@ -124,12 +130,9 @@ def fail(name: str, reason: str, address: str, output: str, force: bool, dry_run
     if dry_run:
         _tell_plan(address, output, {"action": "fail", "region": name}, force=force)
         return
-    body = json.dumps({"region": name, "by": _user(), "reason": reason, "force": force}).encode()
+    body = {"region": name, "by": _user(), "reason": reason, "force": force}
     regions = call_node(address, "POST", "/v1/regions/fail", body)
-    if output == "json":
-        click.echo(json.dumps(regions, indent=2))
-    else:
-        echo_line(f"{name} counts as unhealthy until `everwrite region restore {name}`")
+    echo_result(output, regions, f"{name} counts as unhealthy until `everwrite region restore {name}`")
 
 
 @region.command("take-over")
@@ -164,10 +167,10 @@ def take_over(name: str, address: str, output: str, force: bool, dry_run: bool, 
         confirm(yes=yes or not outage["steps"])
         if declares:
             body = {"region": name, "by": _user(), "reason": "it is taken over", "force": True}
-            call_node(address, "POST", "/v1/regions/fail", json.dumps(body).encode())
+            call_node(address, "POST", "/v1/regions/fail", body)
         _run_steps(address, "take-over", {"region": name, "force": force})
     if output == "json":
-        click.echo(json.dumps(outage | {"dry_run": dry_run}, indent=2))
+        echo_json(outage | {"dry_run": dry_run})
     elif dry_run:
         click.echo(DRY_RUN_NOTE)
     elif not outage["expelled"]:
@@ -188,7 +191,7 @@ def _run_steps(address: str, action: str, body: dict[str, object]) -> None:
     with _when_cut_short("the plan is unfinished: repeat the command"):
         while True:
             try:
-                step = call_node(address, "POST", f"/v1/regions/{action}", json.dumps(body).encode())
+                step = call_node(address, "POST", f"/v1/regions/{action}", body)
                 if not step["done"]:
                     break
                 partly_done += "partly" in step
@@ -234,7 +237,7 @@ def restore(name: str, address: str, output: str, force: bool, dry_run: bool) ->
         _tell_plan(address, output, {"action": "restore", "region": name}, force=force)
         return
     approve(address, {"restore": {"region": name}})
-    body = json.dumps({"region": name, "force": force}).encode()
+    body = {"region": name, "force": force}
     regions = call_node(address, "POST", "/v1/regions/restore", body)
     for each in regions:
         for warning in each.get("warnings", ()):
@@ -265,7 +268,7 @@ def expel(name: str, address: str, output: str, force: bool, dry_run: bool, yes:
     body = {"region": name, "force": force, "dry_run": dry_run}
     if not dry_run:
         approve(address, {"expel": body}, yes=yes)
-    regions = call_node(address, "POST", "/v1/regions/expel", json.dumps(body).encode())
+    regions = call_node(address, "POST", "/v1/regions/expel", body)
     _tell(regions, output)
     if dry_run:
         preview(address, {"expel": body}, output)
@@ -299,7 +302,7 @@ def converged(address: str, output: str) -> None:
     if found["state"] != "done":
         raise ServerError(f"{address}: convergence was not verified: {found['reason']}")
     if output == "json":
-        click.echo(json.dumps(found, indent=2))
+        echo_json(found)
         return
     echo_line(f"{', '.join(found['regions'])} converged up to {shown_time(found['as_of_ms'])}")
     if found.get("left_out"):
@@ -325,9 +328,6 @@ def _prove(address: str) -> Any:
 
 
 def _tell(regions: Any, output: str) -> None:
-    if output == "json":
-        click.echo(json.dumps(regions, indent=2))
-        return
     rows = [("region", "node", "store", "state")]
     rows += [
         (
@@ -339,7 +339,7 @@ def _tell(regions: Any, output: str) -> None:
         for each in regions
         for node in each["nodes"]
     ]
-    click.echo(columns(rows))
+    echo_table(output, regions, rows)
 
 
 def _user() -> str:
@@ -352,18 +352,14 @@ def _user() -> str:
 
 def _tell_plan(address: str, output: str, asked: dict[str, str], *, force: bool) -> None:
     """Show what something would do; exit status 1 when it can't be done."""
-    found = call_node(address, "POST", "/v1/regions/plan", json.dumps(asked).encode())
+    found = call_node(address, "POST", "/v1/regions/plan", asked)
     prevented = [each for each in found["obstacles"] if not (force and each["forced"])]
     if (action := asked.pop("action")) != "fail" and not prevented:
         preview(address, {action: asked}, output)
-    if output == "json":
-        click.echo(json.dumps(found, indent=2))
-    else:
-        for each in found["obstacles"]:
-            echo_line(f"prevented: {each['why']}" + (" (--force overrides this)" if each["forced"] else ""))
-        for line in [*found["effects"], *_circumstances(found)]:
-            echo_line(line)
-        click.echo("nothing was changed")
+    obstacles = [
+        f"prevented: {each['why']}" + " (--force overrides this)" * each["forced"] for each in found["obstacles"]
+    ]
+    echo_result(output, found, *obstacles, *found["effects"], *_circumstances(found), "nothing was changed")
     if prevented:
         raise SystemExit(1)
 

@@ -43,7 +43,7 @@ def check_undamaged(found: Any) -> None:
 
 def run_repair(address: str, *, dry_run: bool, thorough: bool) -> Any:
     """Start a repair at the node with this HTTP address, show its progress, and return its result."""
-    found = call_node(address, "POST", "/v1/repair", json.dumps({"dry_run": dry_run, "thorough": thorough}).encode())
+    found = call_node(address, "POST", "/v1/repair", {"dry_run": dry_run, "thorough": thorough})
     number, shown = found["number"], None
     while found["state"] == "running":
         left = sum(node["partitions_left"] for node in found["nodes"].values())

@@ -14,8 +14,9 @@ import click
 from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.tools.cmdline.migrate import migrate
 from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, output_option
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_json, output_option, stacked
 from everwrite.util.quantities import plural
+from everwrite.util.terminal import columns
 
 if TYPE_CHECKING:
     from everwrite.server.common.placement.ring import RingNode
@@ -44,24 +45,20 @@ def ring() -> None:
 ring.add_command(migrate)
 
 
-def change_options(command: Any) -> Any:
-    """The options that say what shall change."""
-    for option in (
-        click.option("--regroup", is_flag=True, help="Divide the nodes into replica groups, now and in later changes."),
-        click.option(
-            "--spread/--no-spread",
-            default=None,
-            help="Shard the region over all its data nodes and spares.  [default: the setting spread]",
-        ),
-        click.option("--weight", "weights", multiple=True, metavar="NAME=N", help="Change a node's weight."),
-        click.option("--replace", "replaces", multiple=True, metavar=f"OLD={NODE}", help="Replace a node by another."),
-        click.option("--remove", "removes", multiple=True, metavar="NAME", help="Remove a node."),
-        click.option("--add", "adds", multiple=True, metavar=NODE, help="Add a node that runs with join = true."),
-        local_node_option,
-        output_option,
-    ):
-        command = option(command)
-    return command
+change_options = stacked(
+    output_option,
+    local_node_option,
+    click.option("--add", "adds", multiple=True, metavar=NODE, help="Add a node that runs with join = true."),
+    click.option("--remove", "removes", multiple=True, metavar="NAME", help="Remove a node."),
+    click.option("--replace", "replaces", multiple=True, metavar=f"OLD={NODE}", help="Replace a node by another."),
+    click.option("--weight", "weights", multiple=True, metavar="NAME=N", help="Change a node's weight."),
+    click.option(
+        "--spread/--no-spread",
+        default=None,
+        help="Shard the region over all its data nodes and spares.  [default: the setting spread]",
+    ),
+    click.option("--regroup", is_flag=True, help="Divide the nodes into replica groups, now and in later changes."),
+)
 
 
 @ring.command()
@@ -117,11 +114,11 @@ def pin(address: str, output: str, databases: tuple[int, ...], buckets: tuple[st
     """
     if not databases and not buckets:
         raise click.UsageError("name what to pin with --database or --bucket")
-    body, deadline = json.dumps({"databases": databases, "buckets": buckets}).encode(), time.monotonic() + PIN_SECONDS
+    body, deadline = {"databases": databases, "buckets": buckets}, time.monotonic() + PIN_SECONDS
     while (found := call_node(address, "POST", "/v1/ring/pin", body))["waits_for"] and time.monotonic() < deadline:
         time.sleep(LOOK_SECONDS)
     if output == "json":
-        click.echo(json.dumps(found, indent=2))
+        echo_json(found)
     elif found["waits_for"]:
         click.echo(f"not yet confirmed by {', '.join(found['waits_for'])}; until then no region is sharded")
     else:
@@ -232,7 +229,7 @@ def _body(
     weights: tuple[str, ...],
     regroup: bool,
     spread: bool | None,
-) -> bytes:
+) -> object:
     import msgspec
 
     from everwrite.server.common.placement.view import ChangeBody, ReplaceBody
@@ -240,7 +237,7 @@ def _body(
     if not (adds or removes or replaces or weights or regroup or spread):
         raise click.UsageError("give a change: --add, --remove, --replace, --weight, --spread or --regroup")
     pairs = [text.partition("=") for text in replaces]
-    return msgspec.json.encode(
+    return msgspec.to_builtins(
         ChangeBody(
             tuple(_node(text, "--add") for text in adds),
             removes,
@@ -287,8 +284,6 @@ def _number(text: str, option: str) -> float:
 
 
 def _ring_text(found: Any) -> str:
-    from everwrite.util.terminal import columns
-
     leased = found.get("leases_active", False)
     rows = [("node", "address", "weight", "rack", "roles", "partitions", "filled", "leads", "epoch", "state")]
     for node in found["nodes"]:
@@ -337,8 +332,6 @@ def _progress(found: Any) -> str:
 
 
 def _plan_text(found: Any) -> str:
-    from everwrite.util.terminal import columns
-
     rows = [("node", "partitions", "gains", "loses", "estimated bytes")]
     rows += [
         (node["name"], str(node["partitions"]), str(node["gains"]), str(node["loses"]), _or_dash(node["bytes"]))
@@ -359,8 +352,6 @@ def _placement_line(placement: Any) -> str:
 
 def traffic_lines(plan: Any) -> list[str]:
     """The lines about the commands that a plan of `POST /v1/ring/plan` would break."""
-    from everwrite.util.terminal import columns
-
     if (traffic := plan.get("multi_key_traffic")) is None:
         return [f"Spares: {', '.join(plan['spares'])}. {SPARES_NOTE}"] if plan.get("spares") else []
     lines = ["", "No command with keys in several partitions was seen in the last day."]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import json
 import os
 import signal
 from collections.abc import Callable
@@ -15,7 +14,7 @@ import click
 
 from everwrite.errors import EverwriteError, first_of
 from everwrite.server.common.settings.main_settings import MAIN_NODE_SETTINGS
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import echo_json, echo_line, output_option
 from everwrite.util.quantities import unit_of
 
 if TYPE_CHECKING:
@@ -193,4 +192,4 @@ def show(origin: bool, secrets: bool, output: str, file: Path | None, **options:
         click.echo(to_toml(shown, loaded.origins if origin else None), nl=False)
         return
     values = msgspec.to_builtins(shown, enc_hook=str)
-    click.echo(json.dumps({"settings": values, "origins": loaded.origins} if origin else values, indent=2))
+    echo_json({"settings": values, "origins": loaded.origins} if origin else values)

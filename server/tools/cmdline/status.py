@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -16,7 +15,7 @@ from everwrite.server.services.inspection.findings import rough_duration
 from everwrite.server.services.inspection.node_checks import failures
 from everwrite.server.services.inspection.problems import OPTIONAL_CHECKS, Occurrence, find_problems, problem_fields
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import Seconds, echo_json, echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import columns
 
@@ -60,7 +59,7 @@ def status(
     found = _await_health(address, wait or 0, awaited)
     found |= problem_fields(find_problems(found, ignore))
     if output == "json":
-        click.echo(json.dumps(found, indent=2))
+        echo_json(found)
     else:
         _show(found)
     if watch:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from typing import Any
 
 import click
 
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import echo_json, echo_line, output_option
 from everwrite.util.terminal import columns
 
 __all__ = ["upgrade"]
@@ -51,7 +50,7 @@ def finalize(address: str, output: str, yes: bool) -> None:
 
 def _show(found: Any, output: str) -> None:
     if output == "json":
-        click.echo(json.dumps(found, indent=2))
+        echo_json(found)
         return
     rows = [(each["node"], each["release"] or "-", each["cluster_version"] or "-") for each in found["nodes"]]
     click.echo(columns([("node", "release", "cluster version"), *rows]) + "\n")

@@ -21,8 +21,13 @@ from everwrite.server.tools.cmdline.support.node_api import (
     endpoint_of,
     redis_address,
 )
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
-from everwrite.util.terminal import columns, escape
+from everwrite.server.tools.cmdline.support.options import (
+    DRY_RUN_NOTE,
+    echo_line,
+    echo_result,
+    echo_table,
+    output_option,
+)
 
 __all__ = ["user"]
 
@@ -69,15 +74,12 @@ def list_users(address: str, output: str) -> None:
     [names] = _acl(address, ("USERS",))
     replies = _acl(address, *(("GETUSER", name) for name in names))
     users = [_described(name, reply) for name, reply in zip(names, replies, strict=True) if reply is not None]
-    if output == "json":
-        click.echo(json.dumps(users, indent=2))
-        return
     rows = [("user", "state", "stored passwords", "rules")]
     for each in users:
         passwords = "nopass" if each["nopass"] else str(len(each["passwords"]))
         rules = " ".join([_rules(each), *(f"({_rules(selector)})" for selector in each["selectors"])])
-        rows.append((escape(each["name"]), "on" if each["enabled"] else "off", passwords, escape(rules)))
-    click.echo(columns(rows))
+        rows.append((each["name"], "on" if each["enabled"] else "off", passwords, rules))
+    echo_table(output, users, rows)
 
 
 @user.command()
@@ -89,9 +91,6 @@ def show(name: str, address: str, output: str) -> None:
     if reply is None:
         raise ServerError(f"{address}: there is no user {name!r}")
     found = _described(os.fsencode(name), reply)
-    if output == "json":
-        click.echo(json.dumps(found, indent=2))
-        return
     lines = [("user", name), ("state", "on" if found["enabled"] else "off")]
     lines += [
         ("password", each) for each in found["passwords"] or ["any (nopass)" if found["nopass"] else "none stored"]
@@ -99,8 +98,7 @@ def show(name: str, address: str, output: str) -> None:
     lines += [(field, found[field] or "none") for field in ("commands", "keys", "channels")]
     lines += [("databases", found["databases"])] if "databases" in found else []
     lines += [("selector", _rules(each)) for each in found["selectors"]]
-    for label, value in lines:
-        echo_line(f"{label:9} {value}")
+    echo_result(output, found, *(f"{label:9} {value}" for label, value in lines))
 
 
 # Rules such as -hset begin with a hyphen, so this command has no -h.

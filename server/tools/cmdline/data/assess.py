@@ -17,7 +17,8 @@ import click
 from everwrite.errors import ConfigError
 from everwrite.server.common.util.addresses import NAME_PATTERN
 from everwrite.server.tools.cmdline.data.transfer import reporting, source_of, source_options
-from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import Seconds, echo_result, output_option
+from everwrite.util.terminal import escape
 
 if TYPE_CHECKING:
     from everwrite.server.tools.assessment.assessing import Assessment
@@ -34,7 +35,7 @@ _HEADINGS: Final = {
 }
 
 
-def _name(_ctx: click.Context, _param: click.Parameter, text: str) -> str:
+def _name(text: str) -> str:
     if not (re.match(NAME_PATTERN, text) and len(text) <= _NAME_LETTERS_MAX):
         raise click.BadParameter(
             f"{text!r} must be 1 to {_NAME_LETTERS_MAX} of a-z, 0-9 and '-', with no '-' at either end"
@@ -42,12 +43,8 @@ def _name(_ctx: click.Context, _param: click.Parameter, text: str) -> str:
     return text
 
 
-def _optional_name(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
-    return None if text is None else _name(ctx, param, text)
-
-
-def _regions(ctx: click.Context, param: click.Parameter, text: str) -> list[str]:
-    names = [_name(ctx, param, each.strip()) for each in text.split(",")]
+def _regions(_ctx: click.Context, _param: click.Parameter, text: str) -> list[str]:
+    names = [_name(each.strip()) for each in text.split(",")]
     if len(set(names)) < len(names):
         raise click.BadParameter("a region is named twice")
     return names
@@ -56,12 +53,12 @@ def _regions(ctx: click.Context, param: click.Parameter, text: str) -> list[str]
 @click.command()
 @click.argument("source")
 @click.option("--regions", required=True, metavar="A,B", callback=_regions, help="The regions of the new cluster.")
+@click.option("--witness", metavar="NAME", type=_name, help="Add a witness, so that two regions fail over.")
 @click.option(
-    "--witness", metavar="NAME", callback=_optional_name, help="Add a witness, so that two regions fail over."
+    "--name", metavar="NAME", default="everwrite", show_default=True, type=_name, help="The new cluster's name."
 )
-@click.option("--name", default="everwrite", show_default=True, callback=_name, help="The new cluster's name.")
 @click.option("--domain", help="Each node's address is NODE.DOMAIN.  [default: db.example, or the pods' domain]")
-@click.option("--kubernetes", "namespace", metavar="NAME", callback=_optional_name, help="The namespace of its pods.")
+@click.option("--kubernetes", "namespace", metavar="NAME", type=_name, help="The namespace of its pods.")
 @click.option(
     "--cluster-file", "file", type=click.Path(path_type=Path, dir_okay=False), default="cluster.toml",
     show_default=True, metavar="FILE", help="Where to write the cluster file.",
@@ -103,6 +100,7 @@ def assess(
     what is missing or different, what pays round trips between regions, the machines, and what could not be seen. The
     cluster file is for `everwrite cluster init`.
     """
+    from everwrite.server.common.settings.certs import write_files
     from everwrite.server.tools.assessment import assessing
     from everwrite.server.tools.assessment.draft import draft_cluster_file
     from everwrite.server.tools.assessment.sizing import size_cluster
@@ -116,14 +114,11 @@ def assess(
     draft_cluster_file(name, regions, domain, namespace, size_cluster(Volumes(), None)[1], {}, witness)
     with reporting(output, quiet=True) as report:
         found = assessing.assess(at, assessing.Options(sample, rate, watch, reads, writes), report)
-    _write(file, draft_cluster_file(name, regions, domain, namespace, found.machines, found.settings, witness))
-    if output == "json":
-        shown = {**_as_json(found), "regions": regions, "witness": witness, "cluster_file": str(file)}
-        click.echo(json.dumps(shown, indent=2))
-        return
-    for line in _report(found, len(regions), witness):
-        echo_line(line)
-    echo_line(f"Wrote {file}. Check its addresses, and run: everwrite cluster init {shlex.quote(str(file))}")
+    text = draft_cluster_file(name, regions, domain, namespace, found.machines, found.settings, witness)
+    write_files({file.resolve(): text.encode()}, force=True)
+    shown = {**_as_json(found), "regions": regions, "witness": witness, "cluster_file": str(file)}
+    hint = f"Wrote {file}. Check its addresses, and run: everwrite cluster init {shlex.quote(str(file))}"
+    echo_result(output, shown, *_report(found, len(regions), witness), hint)
 
 
 def _check_target(file: Path, source: object, force: bool) -> None:
@@ -135,12 +130,6 @@ def _check_target(file: Path, source: object, force: bool) -> None:
         raise ConfigError(f"--cluster-file: {file.parent} is not a writable directory")
     if file.exists() and not file.is_file():
         raise ConfigError(f"--cluster-file: {file} is not a regular file")
-
-
-def _write(file: Path, text: str) -> None:
-    from everwrite.server.common.settings.certs import write_files
-
-    write_files({file.resolve(): text.encode()}, force=True)
 
 
 def _as_json(found: Assessment) -> dict[str, Any]:
@@ -213,8 +202,6 @@ def _sizes(found: Assessment, regions: int, witness: str | None) -> Iterator[tup
 
 
 def _section(heading: str, rows: list[tuple[str, str]], otherwise: str = "") -> Iterator[str]:
-    from everwrite.util.terminal import escape
-
     if rows or otherwise:
         yield from ("", f"{heading}:")
         width = min(max((len(escape(name)) for name, _ in rows), default=0), 28)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,8 +20,9 @@ from everwrite.server.tools.cmdline.data.backup_support import (
     scratch_option,
     size_text,
 )
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_json, echo_line, output_option
 from everwrite.util.quantities import plural
+from everwrite.util.terminal import columns
 
 if TYPE_CHECKING:
     from everwrite.server.services.backup.repository import Entry
@@ -58,7 +58,6 @@ def list_backups(ctx: click.Context, location: str, key_file: Path | None, outpu
         iso_time,
         last_time_before,
     )
-    from everwrite.util.terminal import columns
 
     entries, damaged = open_repository(location, key_file, Reporter(output)).catalog()
     shown = [described(entry) for entry in entries]
@@ -74,7 +73,7 @@ def list_backups(ctx: click.Context, location: str, key_file: Path | None, outpu
             }
             for flush, before in undo.items()
         ]
-        click.echo(json.dumps({"backups": shown, "flushes": flushes, "damaged": damaged, "cluster": verdict}, indent=2))
+        echo_json({"backups": shown, "flushes": flushes, "damaged": damaged, "cluster": verdict})
     else:
         rows = [("backup", "restorable from", "keys", "until", "keys", "size", "nodes", "lagging regions")]
         for each in shown:

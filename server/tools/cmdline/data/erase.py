@@ -12,14 +12,13 @@ import click
 
 from everwrite.errors import DeadlineError, EverwriteError
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, node_session
-from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, echo_table, output_option, shown_time
 from everwrite.server.tools.cmdline.support.plans import (
     confirm,
     yes_option,
 )
 from everwrite.server.tools.cmdline.support.progress import ProgressLine
 from everwrite.util.quantities import plural
-from everwrite.util.terminal import columns
 
 __all__ = ["erase", "erasures"]
 
@@ -78,7 +77,7 @@ def erase(
     if has_star and prefixes and not dry_run and not _matches_keys(address, body, wait):
         raise click.UsageError(f"no key was found with this prefix; {advice}")
     confirm(yes=yes or dry_run)
-    name = call_node(address, "POST", "/v1/erasures", json.dumps(body).encode())["id"]
+    name = call_node(address, "POST", "/v1/erasures", body)["id"]
     if not dry_run:
         echo_line(f"erasure {name} has begun, and goes on if this command ends", err=True)
     if has_star:
@@ -106,7 +105,7 @@ def erasures(name: str | None, wait: int, address: str, output: str) -> None:
     for each in found:
         state = "complete" if each["complete"] else "running"
         rows.append((each["id"], shown_time(each["at_ms"]), state, ", ".join(each["pending"])))
-    click.echo(json.dumps(found, indent=2) if output == "json" else columns(rows))
+    echo_table(output, found, rows)
 
 
 def _progress_path(name: str) -> str:
@@ -115,7 +114,7 @@ def _progress_path(name: str) -> str:
 
 def _matches_keys(address: str, body: dict[str, Any], seconds: int) -> bool:
     deadline = time.monotonic() + max(seconds, COUNT_SECONDS)
-    name = call_node(address, "POST", "/v1/erasures", json.dumps(body | {"dry_run": True}).encode())["id"]
+    name = call_node(address, "POST", "/v1/erasures", body | {"dry_run": True})["id"]
     # An unfinished count proves nothing, whatever `--wait` says.
     while not (status := _await(address, name, max(seconds, 1)))["complete"] and not any(status["keys"].values()):
         if time.monotonic() >= deadline:

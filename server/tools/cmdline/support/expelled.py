@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from everwrite.server.tools.cmdline.support.lost_writes import Listing, LostWrite, name_of
+from everwrite.server.tools.cmdline.support.options import stacked
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -21,21 +22,18 @@ __all__ = ["expelled_options", "recover"]
 _SHOWN_CHARACTERS: Final = 40
 
 
-def expelled_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that `recover` takes."""
-    folders: dict[str, Any] = {"metavar": "DIR", "type": click.Path(path_type=Path), "multiple": True}
-    for option in (
-        click.option(
-            "--incomplete", is_flag=True, help="With --expelled: continue despite missing directories or updates."
-        ),
-        click.option(
-            "--into", **folders,
-            help="With --expelled: data directory of a stopped, up-to-date node; in a sharded region, of every node.",
-        ),
-        click.option("--expelled", **folders, help="Data directory of an expelled node; repeat it for each one."),
-    ):  # fmt: skip
-        command = option(command)
-    return command
+_FOLDERS: Final[dict[str, Any]] = {"metavar": "DIR", "type": click.Path(path_type=Path), "multiple": True}
+# The options that `recover` takes.
+expelled_options = stacked(
+    click.option("--expelled", **_FOLDERS, help="Data directory of an expelled node; repeat it for each one."),
+    click.option(
+        "--into", **_FOLDERS,
+        help="With --expelled: data directory of a stopped, up-to-date node; in a sharded region, of every node.",
+    ),
+    click.option(
+        "--incomplete", is_flag=True, help="With --expelled: continue despite missing directories or updates."
+    ),
+)  # fmt: skip
 
 
 def recover(expelled: Sequence[Path], into: Sequence[Path], output: str, *, replay: bool, incomplete: bool) -> None:

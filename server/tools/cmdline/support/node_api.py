@@ -162,19 +162,21 @@ def endpoint_of(address: str) -> Endpoint:
     return Endpoint(host, port, login.tls if tls_prefix(address) else None, login.credentials)
 
 
-def call_node(address: str, method: str, path: str, body: bytes | None = None) -> Any:
-    """The JSON that a node answers.
+def call_node(address: str, method: str, path: str, body: object = None) -> Any:
+    """Send `body` as JSON, and return the JSON that the node answers.
 
     Raises `UnreachableError`, `AuthenticationError` for 401 and 403, and `ServerError` for other refusals.
     """
-    content = _fetch(address, endpoint_of(address), None, method, path, body)
+    content = _fetch(
+        address, endpoint_of(address), None, method, path, None if body is None else json.dumps(body).encode()
+    )
     try:
         return None if content is None else json.loads(content)
     except ValueError:
         raise _foreign_answer(address, 200, content or b"") from None
 
 
-def await_order(address: str, method: str, path: str, body: bytes | None = None) -> Any:
+def await_order(address: str, method: str, path: str, body: object = None) -> Any:
     """The response to a request, which is repeated while its order is running."""
     while (found := call_node(address, method, path, body)) == {"running": True}:
         echo_line("still running", err=True)
@@ -199,7 +201,7 @@ def poll_task(address: str, path: str, previous: Any) -> Any:
 
 @contextmanager
 def node_session(address: str) -> Iterator[Callable[[str, str, bytes | None], bytes]]:
-    """Yield a function like `call_node` that keeps its connections, returns the raw body, and works in any thread."""
+    """Yield a function like `call_node` that keeps its connections, has raw bodies, and works in any thread."""
     from everwrite.server.common.util.http_client import client_for
 
     node = endpoint_of(address)

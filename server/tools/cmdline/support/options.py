@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import threading
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from functools import reduce
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
 from everwrite.util.quantities import parse_duration
-from everwrite.util.terminal import escape
+from everwrite.util.terminal import columns, escape
 
-__all__ = ["DRY_RUN_NOTE", "Seconds", "echo_line", "output_option", "refuse_options", "shown_time", "stop_on_signal"]
+__all__ = [
+    "DRY_RUN_NOTE",
+    "Seconds",
+    "echo_json",
+    "echo_line",
+    "echo_result",
+    "echo_table",
+    "output_option",
+    "refuse_options",
+    "shown_time",
+    "stacked",
+    "stop_on_signal",
+]
 
 DRY_RUN_NOTE = "dry run: nothing was changed"
 
@@ -44,6 +59,30 @@ class Seconds(click.IntRange):
 def echo_line(text: str, *, err: bool = False) -> None:
     """Print one line that may contain users' text, with control characters escaped."""
     click.echo(escape(text), err=err)
+
+
+def echo_json(content: object) -> None:
+    """Print an indented JSON document."""
+    click.echo(json.dumps(content, indent=2))
+
+
+def echo_result(output: str, content: object, *lines: str) -> None:
+    """Print `content` if `output` is json, and else the lines."""
+    if output == "json":
+        echo_json(content)
+    else:
+        for line in lines:
+            echo_line(line)
+
+
+def echo_table(output: str, content: object, rows: Sequence[Sequence[str]]) -> None:
+    """As `echo_result`, with aligned rows as the text."""
+    echo_result(output, content, *columns(rows).split("\n"))
+
+
+def stacked(*decorators: Callable[[Any], Any]) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """One decorator for several, in the order in which they would be written above a function."""
+    return lambda command: reduce(lambda inner, decorate: decorate(inner), reversed(decorators), command)
 
 
 def refuse_options(beside: str, *names: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -12,7 +11,7 @@ import click
 from everwrite.errors import EverwriteError, ServerError
 from everwrite.server.common.planning.sizes import Size
 from everwrite.server.tools.cmdline.support.node_api import await_order
-from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_json, echo_line
 
 __all__ = ["approve", "confirm", "dry_run_option", "preview", "review", "setting_lines", "setting_text", "yes_option"]
 
@@ -26,7 +25,7 @@ def review(address: str, change: Mapping[str, object], output: str, *, dry_run: 
         return approve(address, change, yes=yes)
     plan = _fetch(address, change)
     if output == "json":
-        click.echo(json.dumps(plan, indent=2))
+        echo_json(plan)
     else:
         settings = [line for each in plan["settings"] for line in setting_lines(**each)]
         for line in (*settings, *([*_lines(plan)] or ["the rules of no key change"]), DRY_RUN_NOTE):
@@ -92,7 +91,7 @@ def _asks(*, yes: bool) -> bool:
 
 
 def _fetch(address: str, change: Mapping[str, object]) -> Any:
-    return await_order(address, "POST", "/v1/plan", json.dumps(change).encode())
+    return await_order(address, "POST", "/v1/plan", change)
 
 
 def _lines(plan: Any) -> Iterator[str]:

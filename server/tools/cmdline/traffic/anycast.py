@@ -7,7 +7,7 @@ import logging
 import os
 import re
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +16,7 @@ import click
 from everwrite.server.tools.cmdline.support.login import login_options
 from everwrite.server.tools.cmdline.support.logs import log_to_stderr
 from everwrite.server.tools.cmdline.support.node_api import NodeAddress, endpoint_of
+from everwrite.server.tools.cmdline.support.options import stacked
 
 if TYPE_CHECKING:
     from everwrite.server.common.util.http_client import Node
@@ -32,18 +33,8 @@ COMMUNITY_PART_MAX: Final = 2**16 - 1
 _COMMUNITY = re.compile(r"\d{1,10}(:\d{1,10}){1,2}", re.ASCII)
 
 
-def _networks(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> tuple[Any, ...]:
-    try:
-        return tuple(ipaddress.ip_network(each) for each in given)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-
-
-def _next_hops(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> dict[int, str]:
-    try:
-        return {(address := ipaddress.ip_address(each)).version: str(address) for each in given}
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+def _next_hops(_context: click.Context, _option: click.Parameter, given: tuple[Any, ...]) -> dict[int, str]:
+    return {each.version: str(each) for each in given}
 
 
 def _communities(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
@@ -67,33 +58,30 @@ def _as_path(_context: click.Context, _option: click.Parameter, given: str | Non
     return tuple(map(int, numbers))
 
 
-def route_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """The options that say what is announced, and how; `route_of` makes a route of them."""
-    med = click.IntRange(0, 2**32 - 1)
-    for option in (
-        click.option(
-            "--prefix", "prefixes", multiple=True, required=True, metavar="NETWORK", callback=_networks,
-            help="Prefix to announce, such as 192.0.2.1/32 or 2001:db8::/48. Repeatable.",
-        ),
-        click.option(
-            "--next-hop", "next_hops", multiple=True, metavar="ADDRESS", callback=_next_hops,
-            help="Next hop, one for IPv4 and one for IPv6.  [default: ExaBGP's own address]",
-        ),
-        click.option(
-            "--community", "communities", multiple=True, metavar="A:B[:C]", callback=_communities,
-            help="A BGP community, such as 65010:1. Repeatable.",
-        ),
-        click.option("--med", type=med, help="Multi-exit discriminator; the lowest is preferred."),
-        click.option("--as-path", metavar="AS[,AS]", callback=_as_path, help="AS path, such as 65010,65010."),
-        click.option("--degraded-med", type=med, help="MED while the region is degraded.  [default: --med]"),
-        click.option(
-            "--degraded-as-path", metavar="AS[,AS]", callback=_as_path,
-            help="AS path while the region is degraded.  [default: --as-path]",
-        ),
-        click.option("--recovering", is_flag=True, help="Announce a recovering region as degraded."),
-    )[::-1]:  # fmt: skip
-        command = option(command)
-    return command
+_MED: Final = click.IntRange(0, 2**32 - 1)
+# What is announced, and how; `route_of` makes a route of them.
+route_options = stacked(
+    click.option(
+        "--prefix", "prefixes", multiple=True, required=True, metavar="NETWORK", type=ipaddress.ip_network,
+        help="Prefix to announce, such as 192.0.2.1/32 or 2001:db8::/48. Repeatable.",
+    ),
+    click.option(
+        "--next-hop", "next_hops", multiple=True, metavar="ADDRESS", type=ipaddress.ip_address, callback=_next_hops,
+        help="Next hop, one for IPv4 and one for IPv6.  [default: ExaBGP's own address]",
+    ),
+    click.option(
+        "--community", "communities", multiple=True, metavar="A:B[:C]", callback=_communities,
+        help="A BGP community, such as 65010:1. Repeatable.",
+    ),
+    click.option("--med", type=_MED, help="Multi-exit discriminator; the lowest is preferred."),
+    click.option("--as-path", metavar="AS[,AS]", callback=_as_path, help="AS path, such as 65010,65010."),
+    click.option("--degraded-med", type=_MED, help="MED while the region is degraded.  [default: --med]"),
+    click.option(
+        "--degraded-as-path", metavar="AS[,AS]", callback=_as_path,
+        help="AS path while the region is degraded.  [default: --as-path]",
+    ),
+    click.option("--recovering", is_flag=True, help="Announce a recovering region as degraded."),
+)  # fmt: skip
 
 
 def route_of(

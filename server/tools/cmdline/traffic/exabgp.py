@@ -15,7 +15,8 @@ from everwrite.server.common.settings.environment import PASSWORD_VARIABLE
 from everwrite.server.tools.cmdline.support.login import current_login
 from everwrite.server.tools.cmdline.support.node_api import local_node_option, tls_prefix
 from everwrite.server.tools.cmdline.traffic.anycast import AS_MAX, route_options
-from everwrite.server.tools.cmdline.traffic.haproxy import find_servers, shown_place
+from everwrite.server.tools.cmdline.traffic.haproxy import find_servers
+from everwrite.util.host_port import join_host_port
 
 __all__ = ["exabgp", "exabgp_config"]
 
@@ -69,21 +70,14 @@ def exabgp_config(
     return text
 
 
-def _addresses(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> tuple[Address, ...]:
-    try:
-        return tuple(ipaddress.ip_address(each) for each in given)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-
-
 @click.command()
 @local_node_option
 @click.option(
-    "--neighbor", "neighbors", multiple=True, required=True, metavar="ADDRESS", callback=_addresses,
+    "--neighbor", "neighbors", multiple=True, required=True, metavar="ADDRESS", type=ipaddress.ip_address,
     help="A BGP neighbor. Repeatable.",
 )  # fmt: skip
 @click.option(
-    "--local-address", "local", multiple=True, required=True, metavar="ADDRESS", callback=_addresses,
+    "--local-address", "local", multiple=True, required=True, metavar="ADDRESS", type=ipaddress.ip_address,
     help="Address of ExaBGP's machine, one for IPv4 and one for IPv6.",
 )  # fmt: skip
 @click.option("--local-as", type=click.IntRange(1, AS_MAX), required=True, help="AS number of ExaBGP.")
@@ -116,7 +110,7 @@ def exabgp(
     ring, servers, missing = find_servers(address)
     if missing:
         click.echo(f"omitted, because their client addresses are unknown: {', '.join(missing)}", err=True)
-    nodes = [f"--node={tls_prefix(address)}{shown_place(server.http)}" for server in servers]
+    nodes = [f"--node={tls_prefix(address)}{join_host_port(*server.http)}" for server in servers]
     login = current_login()
     for word in login.arguments():
         if not word.isprintable() or any(each in word for each in "\"'\\"):

@@ -14,9 +14,14 @@ from everwrite.errors import EverwriteError, ServerError
 from everwrite.server.common.util.addresses import is_host, is_loopback, split_address
 from everwrite.server.tools.cmdline.support.login import Login, current_login
 from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option, tls_prefix
-from everwrite.util.host_port import is_ip
+from everwrite.util.host_port import is_ip, join_host_port
 
-__all__ = ["Server", "find_servers", "haproxy", "haproxy_config", "shown_place"]
+__all__ = [
+    "Server",
+    "find_servers",
+    "haproxy",
+    "haproxy_config",
+]
 
 # HAProxy's weights are whole numbers up to 256, and a node may ask for a hundredth of its own.
 WEIGHT_MAX: Final = 200
@@ -143,7 +148,7 @@ def haproxy_config(
         fit, fallback = list[str](), list[str]()
         for server in servers:
             place = server.redis if redis else server.http
-            line = f"    server {server.name} {shown_place(place)}" + ("" if redis else connections)
+            line = f"    server {server.name} {join_host_port(*place)}" + ("" if redis else connections)
             if place[0] in resolved:
                 line += " resolvers dns resolve-prefer ipv4 resolve-opts allow-dup-ip"
             fallback.append(f"{line} check")
@@ -158,7 +163,7 @@ def haproxy_config(
                 elsewhere = f" agent-addr {host}" if host != place[0] else ""
                 line += f" agent-check{elsewhere} agent-port {port}"
             fit.append(line)
-        text += _FRONTEND.format(name=name, mode=mode, bind=shown_place(bind), settings=clients)
+        text += _FRONTEND.format(name=name, mode=mode, bind=join_host_port(*bind), settings=clients)
         text += "\n".join(["", f"backend {name}-fit", f"    mode {mode}", settings, _READY, *fit, ""])
         text += "\n".join(["", f"backend {name}-any", f"    mode {mode}", settings, *fallback, ""])
     return text
@@ -179,12 +184,6 @@ def _check_tls(login: Login) -> str:
     if not authority.isprintable():
         raise click.UsageError("--tls-ca: HAProxy's configuration cannot hold a path with control characters")
     return f" check-ssl verify required ca-file {shlex.quote(authority)}"
-
-
-def shown_place(place: Place) -> str:
-    """A host and port as one text."""
-    host, port = place
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 @click.command()
@@ -251,7 +250,7 @@ def _told(address: str, ring: Any) -> dict[str, Mapping[str, str]]:
         if node["alive"] and "data" in node["roles"] and node["name"] in told:
             # It may have gone, or be reached by other nodes only.
             with suppress(EverwriteError, ValueError):
-                told |= _ask(tls_prefix(address) + shown_place(_place(told[node["name"]]["http"], node)), ring)
+                told |= _ask(tls_prefix(address) + join_host_port(*_place(told[node["name"]]["http"], node)), ring)
     return told
 
 
@@ -271,4 +270,4 @@ def _place(told: str, node: Any) -> Place:
     if not told.startswith(":"):
         return split_address(told)
     host = split_address(node["address"])[0]
-    return split_address(shown_place((host, int(told[1:]))))
+    return split_address(join_host_port(host, int(told[1:])))

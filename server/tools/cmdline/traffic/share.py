@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import click
 
 from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option
@@ -20,5 +18,5 @@ def share(percent: int | None, address: str) -> None:
     At 0 the node gets no new clients and keeps its connected ones, which drains it before a stop. A restart resets the
     weight.
     """
-    method, body = ("GET", None) if percent is None else ("POST", json.dumps({"share": percent / 100}).encode())
+    method, body = ("GET", None) if percent is None else ("POST", {"share": percent / 100})
     click.echo(f"{call_node(address, method, '/v1/share', body)['share'] * 100:.0f}%")
