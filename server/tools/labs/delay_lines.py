@@ -6,7 +6,6 @@ direction costs more per message than the nodes spend on it.
 
 from __future__ import annotations
 
-import ctypes
 import heapq
 import itertools
 import math
@@ -111,29 +110,14 @@ class DelayLine:
         self._on_end()
 
 
-class _Timer:
-    """A timerfd. The timeouts of epoll are up to a millisecond late: much, beside what a node adds to a round trip."""
-
-    _system = ctypes.CDLL(None, use_errno=True)
-
-    def __init__(self) -> None:
-        self.descriptor: int = self._system.timerfd_create(time.CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC)
-        if self.descriptor < 0:
-            raise OSError(ctypes.get_errno(), "cannot create a timer")
-        self._setting = (ctypes.c_long * 4)()  # struct itimerspec
-
-    def set(self, at: float) -> None:
-        self._setting[2], self._setting[3] = divmod(int(at * 1e9) + 1000, 1_000_000_000)
-        self._system.timerfd_settime(self.descriptor, 1, self._setting, None)  # TFD_TIMER_ABSTIME
-
-
 class Switch:
     """Drives the delay lines of one trio run."""
 
     def __init__(self) -> None:
-        self._timer, self._timer_at = _Timer(), math.inf
+        # The timeouts of epoll are up to a millisecond late: much, beside what a node adds to a round trip.
+        self._timer, self._timer_at = os.timerfd_create(time.CLOCK_MONOTONIC, flags=os.TFD_NONBLOCK), math.inf
         self._poller = select.epoll()
-        self._poller.register(self._timer.descriptor, select.EPOLLIN | select.EPOLLET)
+        self._poller.register(self._timer, select.EPOLLIN | select.EPOLLET)
         self._ends: dict[int, tuple[DelayLine, DelayLine]] = {}  # by socket: the lines from it and to it
         self._listeners: dict[int, Callable[[], object]] = {}
         self._due: dict[DelayLine, float] = {}
@@ -186,11 +170,11 @@ class Switch:
                     self._serve(events)
         finally:
             self._poller.close()
-            os.close(self._timer.descriptor)
+            os.close(self._timer)
 
     def _serve(self, events: list[tuple[int, int]]) -> None:
         for descriptor, flags in events:
-            if descriptor == self._timer.descriptor:
+            if descriptor == self._timer:
                 self._timer_at = math.inf
             if (ends := self._ends.get(descriptor)) is None:
                 continue
@@ -220,7 +204,7 @@ class Switch:
     def _set_timer(self) -> None:
         if self._heap and self._heap[0][0] != self._timer_at:
             self._timer_at = self._heap[0][0]
-            self._timer.set(self._timer_at)
+            os.timerfd_settime(self._timer, flags=os.TFD_TIMER_ABSTIME, initial=self._timer_at + 1e-6)
 
 
 _current: Final = trio.lowlevel.RunVar[Switch | None]("switch", None)

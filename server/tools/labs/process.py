@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import errno
 import os
 import signal
 import subprocess
@@ -27,12 +26,10 @@ NICENESS = 8
 def end_with_parent(parent_pid: int) -> None:
     """Have the kernel kill this process when the thread that started it ends; end now when that has happened.
 
-    Linux only; raises `OSError` elsewhere. The process that starts this one must do so from its main thread: the
-    signal comes at the end of the thread, not of the process.
+    The process that starts this one must do so from its main thread: the signal
+    comes at the end of the thread, not of the process.
     """
-    prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
-    if prctl is None:
-        raise OSError(errno.ENOSYS, "prctl: not on this system")
+    prctl = ctypes.CDLL(None, use_errno=True).prctl
     prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
     if prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         number = ctypes.get_errno()
