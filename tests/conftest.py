@@ -21,7 +21,6 @@ import pytest
 from everwrite.api.database import Database
 from tests.scheduling import GroupOrFileScheduling
 from tests.support.sampling import SOAK, examples
-from tests.support.stores import open_store
 
 PR_SET_CHILD_SUBREAPER = 36
 LEFT_BEHIND = pytest.StashKey[list[str]]()
@@ -147,11 +146,15 @@ def no_new_processes() -> Iterator[None]:
 
 @pytest.fixture
 def db() -> Iterator[Database]:
+    from tests.support.stores import open_store  # its import compiles tests/support/native
+
     with open_store(1) as opened:
         yield opened
 
 
 @pytest.fixture
 def pair() -> Iterator[tuple[Database, Database]]:
+    from tests.support.stores import open_store
+
     with open_store(1) as one, open_store(2) as other:
         yield one, other

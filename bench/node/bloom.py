@@ -24,7 +24,7 @@ import everwrite
 from bench.harness import processes
 from bench.harness.processes import HOST, Server, cpu_seconds, peer_server, program
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.scratch_files import ScratchFiles
 
 KEY = b"seen"
 BATCH = 20_000
@@ -53,7 +53,7 @@ def batches(prefix: str, count: int) -> Iterator[list[bytes]]:
 
 
 def open_store(number: int) -> Database:
-    return open_database("/data", "os", files=MemoryFiles(), store_id=number)
+    return open_database("/data", "os", files=ScratchFiles(), store_id=number)
 
 
 def drive(server: Server, command: str, pipeline: int, requests: int) -> tuple[float, float]:

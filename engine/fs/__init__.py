@@ -1,1 +1,1 @@
-"""The file system interface, and its in-memory and fault-injecting implementations."""
+"""The file system interface, and its implementations on disk and in memory."""

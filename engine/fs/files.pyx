@@ -1,7 +1,6 @@
 """The one seam for storage system calls, and the operating system's files behind it.
 
-Everything that the engine stores goes through a `Files`. The twin in memory, which can
-crash and fail on demand, is `everwrite.fs.memory_files`.
+Everything that the engine stores goes through a `Files`. The twin in memory is `everwrite.fs.scratch_files`.
 """
 
 from libc.errno cimport EAGAIN, EDQUOT, EINTR, EIO, EMFILE, ENFILE, ENOSPC, ENOSYS, EOPNOTSUPP, errno
@@ -132,7 +131,7 @@ def _storage_error(error, doing):
 
 
 cdef class Files:
-    """Where a store keeps its files. Use `PosixFiles`, or `MemoryFiles` for scratch stores and tests.
+    """Where a store keeps its files. Use `PosixFiles`, or `ScratchFiles` for scratch stores.
 
     Thread safety: `PosixFiles` has no state of its own; any thread may use it. All methods
     raise `StorageError` with the path when the file system refuses.

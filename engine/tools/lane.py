@@ -25,7 +25,7 @@ from everwrite.bindings import contents, json_access, stream_access
 from everwrite.crdt.clock import merge
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import ConfigError
-from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.scratch_files import ScratchFiles
 from everwrite.replica.repair.read_repair import question_about
 from everwrite.types.content import NO_CONTENT, KeyContent
 from everwrite.types.table import KIND_NUMBERS, KINDS, types_with
@@ -217,7 +217,7 @@ def _compare(others: _Side, here: _Side, keys: Iterable[bytes]) -> Iterator[Addi
             touched.append((key, away, home, applied))
     if not touched:
         return
-    with closing(open_database("/aside", "os", files=MemoryFiles(), background=False)) as aside:
+    with closing(open_database("/aside", "os", files=ScratchFiles(), background=False)) as aside:
         for key, away, home, applied in touched:
             now = _joined(aside, home, key)
             then = _joined(aside, away, key)

@@ -9,9 +9,9 @@ from random import Random
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.script import FOLDER, START_MS, shown_by
 from tests.reference.dictionary import Operation, State, apply, apply_to
+from tests.support.native import MemoryFiles
 
 OPTIONS = {"background": False, "now_ms": START_MS, "store_id": 1, "block_cache_bytes": 0}
 # What a lock file holds is for messages only.

@@ -13,11 +13,10 @@ from random import Random
 from typing import Any
 
 import everwrite
-from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.matrix import Broken, make_fault_steps
 from tests.faults.script import Run, Step, fault_arguments, make_options, shown_by
 from tests.reference.dictionary import Operation, State, apply_to
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 
 # The calls that each shortage makes fail. `sync_dir` works without a descriptor, which system_calls.py shows.
 NEEDS = {

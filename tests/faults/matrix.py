@@ -11,10 +11,9 @@ from random import Random
 from typing import Any
 
 import everwrite
-from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.script import FOLDER, Run, Step, fault_arguments, make_options, make_steps, shown_by
 from tests.reference.dictionary import Operation, State, apply_to, outcomes
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 
 # Which errors each call can meet. "short": some of it is written, then the disk is full.
 SHORT = -1

@@ -10,10 +10,9 @@ from typing import Any
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.script import FOLDER, Backup, Run, fault_arguments, make_options, make_steps, shown_by
 from tests.reference.dictionary import Operation, State, apply, apply_to, kind_of
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 
 # These change nothing on a disk: power lost before one is power lost before the next that does.
 READING = {"open", "close", "read", "size", "list"}

@@ -11,8 +11,8 @@ from typing import Any, Literal
 import everwrite
 from everwrite.api.database import Database, open_database
 from everwrite.fs.files import Files
-from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.dictionary import Operation, Source, State, apply, apply_to, keys_of, outcomes, read
+from tests.support.native import MemoryFiles
 
 FOLDER = "/data"
 KEYS = keys_of(0)

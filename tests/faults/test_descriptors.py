@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
-from tests.support.native import FaultyFiles, WatchedFiles
+from tests.support.native import FaultyFiles, MemoryFiles, WatchedFiles
 
 WRITER = """
 import errno, os, resource, sys, time

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.types.table import TYPE_NAMES
 from tests.faults.power import TORN_OUTCOMES, Image, check_image, lose_power
 from tests.faults.script import Run, make_options, make_steps
+from tests.support.native import MemoryFiles
 from tests.support.sampling import brief, seed_range
 
 DURABILITIES = ("always", "interval", "os")

@@ -12,11 +12,11 @@ import pytest
 
 from everwrite.crdt import parts
 from everwrite.fs.files import PosixFiles
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.protocol.wire import codec
 from tests.project.sources import module_of, sources
 from tests.support import ROOT, lines_of
 from tests.support.compiled import patch_compiled
+from tests.support.native import MemoryFiles
 from wheels.native.generation import Generator
 from wheels.native.sources import Source
 from wheels.native.stale_files import remove_stale_files

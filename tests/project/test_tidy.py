@@ -98,8 +98,8 @@ def test_what_catches_everything_raises_it_again_or_says_why_not() -> None:
 
 # What tests put in the place of files, where it doesn't matter.
 SLOW_FILES = {
-    "engine/fs/memory_files.pyx",
     "tests/support/native/faulty_files.pyx",
+    "tests/support/native/memory_files.pyx",
     "tests/support/native/watched_files.pyx",
 }
 

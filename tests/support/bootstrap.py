@@ -8,11 +8,11 @@ from typing import Any
 
 from everwrite.api.database import open_database
 from everwrite.crdt.digest import partition_of
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import Phase, Ring, RingNode, initial_ring
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from tests.support.native import MemoryFiles
 from tests.support.replication import Network, Node, RingMemory
 
 PARTITIONS = 16

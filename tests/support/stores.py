@@ -9,8 +9,8 @@ from typing import Any
 
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.partitions import PartitionSet
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.log_archive import Replay, read_frames
+from tests.support.native import MemoryFiles
 from tests.support.sampling import sized
 
 MEMTABLE_BYTES = 1 << 20

@@ -11,8 +11,8 @@ import pytest
 
 import everwrite
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.util.waiting import Alarm, end_threads, pause
+from tests.support.native import MemoryFiles
 
 VALUE = b"v" * 3000
 

@@ -18,11 +18,11 @@ from everwrite.api.database import Database, open_database
 from everwrite.api.reconcile_messages import MESSAGE_BYTES_MAX
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import LocalProtocolError, TooLargeError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import EXAMPLES_MAX, Initiator, Responder
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import contexts
 from everwrite.replica.repair.leaf_scan import finished, scan_portions
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 
 LEAVES = 1 << 14

@@ -11,8 +11,8 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.support import eventually
+from tests.support.native import MemoryFiles
 
 
 def small(path: Path | str = "store", **settings: object) -> Database:

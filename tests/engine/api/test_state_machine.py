@@ -16,11 +16,11 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, initial
 
 import everwrite
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.dictionary import FAR_SECONDS, Operation, Source, State, apply, apply_to, keys_of, read
 from tests.reference.history import History
 from tests.reference.replica import Replica
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support.native import MemoryFiles
 from tests.support.sampling import sized
 
 START_MS = 1_700_000_000_000

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite.api.database import open_database
 from everwrite.bindings import access
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 
 NOW = 1_800_000_000_000

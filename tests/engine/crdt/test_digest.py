@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.engine.crdt.test_join_laws import KEYS, START_MS, STEPS, Twins, joined, run
 from tests.reference.digest import leaves
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 
 

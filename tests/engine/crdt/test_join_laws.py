@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model import KeyState, join, normal
 from tests.reference.model_store import TICK, ModelStore
 from tests.reference.vocabulary import Request, Verb
 from tests.reference.workload import make_request
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples, seed_range, sized
 from tests.support.stores import REPRESENTATIONS, SOAK_SIZES
 

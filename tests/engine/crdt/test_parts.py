@@ -13,12 +13,12 @@ from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import CHANGES, CLAIM, STATES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
 from everwrite.crdt.parts import PART_BYTES, as_body, split_state
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.server.replication.replicator.topology.backfills import Backfills
 from tests.server.replication.replicator.test_replication_store import RealNode, regions
 from tests.support.compiled import patch_compiled
+from tests.support.native import MemoryFiles
 
 NOW_MS = 1_700_000_000_000
 NAME = b"x" * 1000

@@ -14,8 +14,8 @@ from everwrite.crdt.digest import partition_of
 from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.selection import drop_covered, select_changes
 from everwrite.errors import GapError, ProtocolError
-from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 
 EVERYTHING = bitmap_of(set(range(16)))

@@ -26,7 +26,6 @@ from hypothesis import strategies as st
 
 from everwrite.api.database import open_database
 from everwrite.crdt.batch import STATES, encode_batch
-from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model import KeyState, join, normal
 from tests.reference.model_store import TICK, USER, ModelStore
 from tests.reference.oracle import Effect, plan, stamp, view
@@ -34,6 +33,7 @@ from tests.reference.state_format import read_full_state
 from tests.reference.vocabulary import Dot, Kind
 from tests.reference.workload import OF_KIND, make_request
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 from tests.support.stores import REPRESENTATIONS, SOAK_SIZES
 

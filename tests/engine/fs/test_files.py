@@ -1,7 +1,8 @@
-"""The storage seam: both kinds of files behave alike; files in memory crash and fail as told."""
+"""The storage seam: all kinds of files behave alike; files in memory crash and fail as told."""
 
 import ctypes
 import errno
+import gc
 import os
 import random
 import subprocess
@@ -13,17 +14,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from everwrite.api.database import open_database
 from everwrite.errors import LockedError, StorageError
 from everwrite.fs.files import Files, PosixFiles
-from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.scratch_files import ScratchFiles
+from tests.support.native import MemoryFiles
 
 
-@pytest.fixture(params=["posix", "memory"])
+@pytest.fixture(params=["posix", "scratch", "memory"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Files, str]:
     """The files, and a folder that exists."""
     if request.param == "posix":
         return PosixFiles(), str(tmp_path)
-    return make_memory(), "/disk"
+    files = ScratchFiles() if request.param == "scratch" else MemoryFiles()
+    files.mkdir("/disk")
+    return files, "/disk"
 
 
 @pytest.fixture
@@ -423,3 +428,19 @@ def test_every_call_can_fail(memory: MemoryFiles) -> None:
     with memory.open_file("/disk/a", "write") as file, pytest.raises(StorageError):
         file.truncate(0)
     assert memory.read_file("/disk/a") == b"x"
+
+
+def test_a_scratch_store_reads_what_it_has_flushed_and_logged() -> None:
+    files, items = ScratchFiles(), {b"%d" % number: bytes(number) for number in range(500)}
+    with open_database("/data", "os", files=files, background=False) as db:
+        db.put_many(items)
+        db.compact()
+        db[b"last"] = b"logged"
+    with open_database("/data", "os", files=files, background=False) as db:
+        assert db.stats()["tables"]
+        assert dict(db) == items | {b"last": b"logged"}
+
+
+@pytest.mark.parametrize("kind", [ScratchFiles, MemoryFiles])
+def test_the_garbage_collector_cannot_empty_files_that_destructors_still_use(kind) -> None:
+    assert not gc.is_tracked(kind())

@@ -10,8 +10,7 @@ import pytest
 
 import everwrite
 from everwrite.fs.files import Files, PosixFiles
-from everwrite.fs.memory_files import MemoryFiles
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 
 Answer = int | tuple[int, int] | None
 

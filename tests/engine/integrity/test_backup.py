@@ -13,11 +13,11 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.backup import MARKER, BackupInfo, decode_marker, encode_marker
 from everwrite.tools.doctor import salvage
 from everwrite.util.checksum import checksum
 from tests.support import eventually
+from tests.support.native import MemoryFiles
 
 
 def fill(db: Database) -> dict[bytes, object]:

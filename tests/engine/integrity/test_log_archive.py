@@ -13,7 +13,6 @@ from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body
 from everwrite.errors import CorruptionError, NotAnIntegerError, WrongTypeError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.log_archive import Replay, read_frames
 from everwrite.replica.receiving.fused_groups import fuse_groups
 from everwrite.replica.receiving.whole_writes import edits_as_writes
@@ -21,6 +20,7 @@ from everwrite.replica.store import take_timestamp
 from tests.simulation.scenarios.transactions import run_pipeline
 from tests.support import native
 from tests.support.compiled import patch_compiled
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds
 from tests.support.stores import join_state, send_changes
 

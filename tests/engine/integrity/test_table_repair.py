@@ -15,7 +15,6 @@ from everwrite.bindings import access
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.horizons import Horizon
 from everwrite.errors import CorruptionError, GapError, StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.scrub import Finding, scrub_store
 from everwrite.integrity.table_patch import LiveTables
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
@@ -27,7 +26,7 @@ from everwrite.util.status import last_table_fault
 from tests.simulation.harness.storage_faults import FAULTS, damage, table_paths
 from tests.support import native
 from tests.support.kinds import SAMPLES
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.sampling import sized
 from tests.support.small_parts import use_small_parts
 

@@ -13,7 +13,7 @@ import pytest
 from everwrite.api.database import Database
 from everwrite.api.snapshot import Snapshot
 from everwrite.bindings import access
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 from tests.support.sampling import FIRST_SEED, seeds, sized
 from tests.support.stores import exchange, open_store
 

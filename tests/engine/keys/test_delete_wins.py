@@ -7,11 +7,11 @@ import pytest
 
 from everwrite.bindings import contents, discarded
 from everwrite.errors import WrongTypeError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from tests.support import native
 from tests.support.kinds import SAMPLES
 from tests.support.mirror import Mirror
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds
 from tests.support.stores import (
     assert_join_laws,

@@ -17,8 +17,8 @@ from everwrite.api.database import open_database
 from everwrite.bindings import access, siblings
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.crdt.parts import as_body
-from everwrite.fs.memory_files import MemoryFiles
 from tests.support import native
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 
 NOW = 1_800_000_000_000

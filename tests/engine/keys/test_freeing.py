@@ -13,9 +13,9 @@ from everwrite.api.database import Database, open_database
 from everwrite.bindings import stream_access
 from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.errors import NotAnIntegerError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.support import native
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, join_state, open_store, send_changes
 

@@ -6,12 +6,12 @@ import pytest
 
 import everwrite
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.keys.changes.change_cursor import ChangeCursor
 from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.space.shredding import drop_keys
 from everwrite.server.requests.routing.hot_cache import hash_of_key
 from tests.simulation.checkers.shadow import Shadow
+from tests.support.native import MemoryFiles
 
 
 def open_store(store_id=1, durability="os"):

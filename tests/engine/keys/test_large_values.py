@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 from tests.support.stores import exchange, open_store
 
 # From here on values aren't copied.

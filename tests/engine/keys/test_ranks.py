@@ -20,11 +20,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 import everwrite
 from everwrite.api.database import Database, open_database
 from everwrite.errors import ProtocolError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
 from everwrite.tools.doctor import salvage
 from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 
 START_MS = 1_700_000_000_000

@@ -11,9 +11,8 @@ from random import Random
 import pytest
 
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.keys.ttl.expiry import ReapScan
-from tests.support.native import FaultyFiles
+from tests.support.native import FaultyFiles, MemoryFiles
 
 START_MS = 1_800_000_000_000
 

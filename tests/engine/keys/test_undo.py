@@ -7,10 +7,9 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.errors import EverwriteError, WrongTypeError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.support.kinds import SAMPLES
-from tests.support.native import FaultyFiles
+from tests.support.native import FaultyFiles, MemoryFiles
 from tests.support.sampling import seeds
 from tests.support.stores import open_store
 

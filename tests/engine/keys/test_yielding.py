@@ -9,12 +9,12 @@ import pytest
 from everwrite.api.database import open_database
 from everwrite.bindings import discarded, siblings
 from everwrite.errors import EverwriteError, JsonError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage import manifest
 from tests.engine.keys.test_delete_wins import KEY, WRITERS, converge, send_state, shown, tick
 from tests.support import native
 from tests.support.kinds import SAMPLES
 from tests.support.mirror import Mirror
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds
 from tests.support.stores import (
     REPRESENTATIONS,

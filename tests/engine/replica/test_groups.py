@@ -11,9 +11,9 @@ from everwrite import ProtocolError
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.reference.state_format import Cursor
+from tests.support.native import MemoryFiles
 
 NOW_MS = 1_700_000_000_000
 KEYS = [b"k%d" % number for number in range(5)]

@@ -6,10 +6,10 @@ import msgpack
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.identity import Identity, NodeStart, PeerAnswers, next_identity, rollback_name
 from tests.support import data_directories
 from tests.support.data_directories import no_answers
+from tests.support.native import MemoryFiles
 
 START_MS = 1_800_000_000_000
 

@@ -37,7 +37,7 @@ with open_database("source", durability="os") as source, open_database("db") as 
 """
 FINALIZERS = """
 import faulthandler, gc, threading
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 from everwrite.wal.recovery import open_log
 
 faulthandler.dump_traceback_later(30, exit=True)

@@ -13,7 +13,7 @@ import pytest
 import everwrite
 from everwrite import ConfigError, ProtocolError
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from everwrite.api.database import Database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.replicator.cleanup.retired_origins import RetiredOrigins
 from everwrite.server.requests.sessions.causal_sessions import Sessions
+from tests.support.native import MemoryFiles
 from tests.support.stores import exchange, open_store
 
 START_MS = 1_700_000_000_000

@@ -11,8 +11,8 @@ import pytest
 
 import everwrite
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.support import eventually, native
+from tests.support.native import MemoryFiles
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import zstandard
 import everwrite
 from everwrite.api.database import open_database
 from everwrite.crdt.batch import CLAIM, STATES, decode_batch, encode_batch
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 
 ORIGIN = 0x1234_5678_0001
 

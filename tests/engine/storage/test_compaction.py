@@ -7,12 +7,11 @@ from random import Random
 import pytest
 
 from everwrite.errors import StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage import manifest, picker
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
 from tests.support.compiled import patch_compiled
-from tests.support.native import LsmCursor
+from tests.support.native import LsmCursor, MemoryFiles
 from tests.support.sampling import seeds
 
 LIMIT = 32 << 10

@@ -5,10 +5,9 @@ import random
 
 import pytest
 
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
-from tests.support.native import LsmCursor
+from tests.support.native import LsmCursor, MemoryFiles
 from tests.support.sampling import seeds
 
 PREFIXES = (b"a", b"a\x01", b"a\xff", b"b", b"\xff")

@@ -13,10 +13,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from everwrite import errors
 from everwrite.fs.files import PosixFiles
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
-from tests.support.native import LsmCursor
+from tests.support.native import LsmCursor, MemoryFiles
 from tests.support.sampling import examples
 
 keys = st.binary(min_size=1, max_size=3) | st.sampled_from([b"x" * 30 + bytes([i]) for i in range(20)])

@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite import errors
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
 from everwrite.storage.manifest import VERSION, VERSION_YIELDING, Manifest, TableInfo, decode, encode
 from everwrite.util.checksum import checksum
+from tests.support.native import MemoryFiles
 
 numbers = st.integers(0, 2**64 - 1)
 tables = st.tuples(*[numbers] * 4, *[st.binary(max_size=50)] * 2).map(lambda fields: TableInfo(*fields))

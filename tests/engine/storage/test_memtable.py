@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite import errors
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
+from tests.support.native import MemoryFiles
 
 # Long common prefixes, zero bytes at the end, and ties in the first bytes are where an order goes wrong.
 alike = st.builds(

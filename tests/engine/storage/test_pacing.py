@@ -5,10 +5,9 @@ from random import Random
 
 import pytest
 
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 
 VALUES = {b"%04d" % number: Random(number).randbytes(4000) for number in range(2000)}
 

@@ -7,10 +7,10 @@ import pytest
 from everwrite.api.database import open_database
 from everwrite.bindings.access import keep_system_resident
 from everwrite.errors import CorruptionError, StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
+from tests.support.native import MemoryFiles
 
 
 def test_lookups_match_a_dict_across_flushes_and_compactions():

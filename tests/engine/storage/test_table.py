@@ -11,14 +11,13 @@ from hypothesis import strategies as st
 from everwrite import errors
 from everwrite.api.database import open_database
 from everwrite.fs.files import PosixFiles
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
 from everwrite.storage.manifest import TableDamage
 from everwrite.storage.table_verify import readable_entries, table_flushes, verify_table
 from everwrite.util.checksum import checksum
 from tests.support.compiled import patch_compiled
 from tests.support.mappings import require_nonblocking_reads
-from tests.support.native import LsmCursor, table_items_by_hash
+from tests.support.native import LsmCursor, MemoryFiles, table_items_by_hash
 from tests.support.sampling import sized
 
 TABLE = "lsm/0000000000000001.table"

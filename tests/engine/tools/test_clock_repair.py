@@ -15,11 +15,11 @@ from everwrite.bindings import access
 from everwrite.crdt.clock import physical_ms
 from everwrite.crdt.stability import decode_report, report_name
 from everwrite.errors import ClockDriftError, ConfigError, LockedError, StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.tools.clock_repair import repair_clock, repair_stores
 from tests.reference.workload import make_request
 from tests.simulation.harness.engine_store import EngineStore
 from tests.support import native
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, open_store, send_changes
 

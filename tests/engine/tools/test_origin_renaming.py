@@ -7,11 +7,11 @@ import msgpack
 import pytest
 
 from everwrite.errors import StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.identity import renaming_name, rollback_name
 from everwrite.tools.origin_renaming import open_renamed
 from tests.engine.tools.test_clock_repair import NOW_MS, assert_converged, contents, write_every_type
 from tests.support.data_directories import no_answers
+from tests.support.native import MemoryFiles
 from tests.support.stores import exchange, open_store
 
 STORE_ID = 0xA1B2C3D4E5F6

@@ -12,9 +12,8 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.support import eventually
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 
 FOLLOWERS = 8
 

@@ -17,11 +17,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite.errors import CorruptionError, FormatError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.util.checksum import checksum
 from everwrite.wal.reader import WalReader
 from everwrite.wal.recovery import OpenedLog, open_log
 from tests.reference import wal_twin
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seed_range, sized
 
 STORE_ID = 0x123456789ABC

@@ -14,11 +14,10 @@ from hypothesis import strategies as st
 
 from everwrite.errors import ClosedError, CorruptionError, LogCutError, ReadOnlyError, StorageError, TooLargeError
 from everwrite.fs.files import Files, PosixFiles
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.wal.reader import WalReader
 from everwrite.wal.recovery import OpenedLog, open_log
 from everwrite.wal.writer import WalWriter
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 
 STORE_ID = 0x123456789ABC
 FOLDER = "/data/wal"

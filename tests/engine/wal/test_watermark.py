@@ -4,7 +4,7 @@ import pytest
 
 from everwrite.api.database import open_database
 from everwrite.errors import CorruptionError
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 
 SEGMENT, WATERMARK = "/data/wal/0000000000000000.log", "/data/wal/synced"
 

@@ -10,10 +10,10 @@ import msgpack
 
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.errors import ClockDriftError, EverwriteError, GapError, ProtocolError, TooLargeError
-from everwrite.fs.memory_files import MemoryFiles
 from tests.fuzz.histories import NOW_MS, SCRIPTS, run_script, use_keys
 from tests.fuzz.structures import mutate as mutate
 from tests.fuzz.structures import unpack_as
+from tests.support.native import MemoryFiles
 from tests.support.stores import open_store
 
 REFUSALS = (ProtocolError, GapError, ClockDriftError, TooLargeError)

@@ -11,7 +11,6 @@ import msgpack
 from msgspec import Meta
 
 from everwrite.errors import CorruptionError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage import manifest
 from everwrite.storage.compactor import Compactor
 from everwrite.storage.lsm import Lsm
@@ -20,7 +19,7 @@ from everwrite.storage.table_verify import readable_entries, verify_table
 from everwrite.util.checksum import checksum
 from tests.engine.storage.test_table import ENTRIES, TABLE, backwards, block_checksum, store
 from tests.fuzz import structures
-from tests.support.native import table_items_by_hash
+from tests.support.native import MemoryFiles, table_items_by_hash
 
 BLOCK = tuple[bytes, Annotated[int, Meta(ge=0, lt=256)], Annotated[int, Meta(ge=0, lt=1 << 32)]]
 INPUT = Annotated[list[BLOCK], Meta(min_length=2)]

@@ -4,11 +4,11 @@ import struct
 
 import msgpack
 
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.util.checksum import checksum
 from tests.engine.wal.test_recovery import check_opening, folder_of, opened
 from tests.fuzz import structures
 from tests.reference.wal_twin import FRAME_SIZE, HEADER_SIZE, number, segment_name
+from tests.support.native import MemoryFiles
 
 INPUT = tuple[structures.Position, list[tuple[structures.Position, bytes]]]
 

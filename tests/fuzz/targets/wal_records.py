@@ -6,11 +6,11 @@ from contextlib import suppress
 import msgpack
 
 from everwrite.errors import CorruptionError, EverwriteError, FormatError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.wal.recovery import open_log
 from tests.fuzz.histories import NOW_MS, SCRIPTS, logged, run_script, use_keys
 from tests.fuzz.structures import mutate as mutate
 from tests.fuzz.structures import unpack_as
+from tests.support.native import MemoryFiles
 from tests.support.stores import open_store
 
 # The kind of a record, followed by a version vector.

@@ -22,7 +22,6 @@ import trio
 from everwrite.api.database import open_database
 from everwrite.crdt.clock import covers
 from everwrite.errors import ConfigError, LockedError, PortInUseError, ReadOnlyError, StaleStoreError, StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.config import NodeConfig, Peer
 from everwrite.server.common.settings.node_config import Bucket
@@ -30,6 +29,7 @@ from everwrite.server.runtime.node import Node, run_node
 from everwrite.server.services.web.transport.connection_slots import ConnectionSlots
 from tests.support import eventually, eventually_async, free_port
 from tests.support.http import read_response
+from tests.support.native import MemoryFiles
 from tests.support.sampling import sized
 
 pytestmark = pytest.mark.slow

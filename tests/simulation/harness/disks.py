@@ -7,11 +7,11 @@ from random import Random
 from typing import Any, Literal, Protocol
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.identity import AskPeers
 from everwrite.tools.origin_renaming import open_renamed
 from tests.reference.model_store import ModelStore
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support.native import MemoryFiles
 from tests.support.stores import REPRESENTATIONS, TINY_TABLE_BYTES
 
 DATA = "/data"

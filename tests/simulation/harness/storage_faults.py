@@ -7,9 +7,9 @@ from random import Random
 from typing import Final
 
 from everwrite.fs.files import Files
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.inspection import table_name
 from everwrite.storage import manifest
+from tests.support.native import MemoryFiles
 
 REAL_FAULTS: Final = ("bit flip", "truncation", "zeroed block", "missing file")
 FAULTS: Final = (*REAL_FAULTS, "read error")  # which needs `MemoryFiles`

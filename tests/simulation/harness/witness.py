@@ -9,7 +9,6 @@ import trio
 
 from everwrite.api.database import open_database
 from everwrite.errors import EverwriteError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.settings.global_config import WITNESS_NODE
 from everwrite.server.control.region_health.health import LOOK_SECONDS
 from everwrite.server.control.witness.voter import Witness
@@ -20,6 +19,7 @@ from everwrite.server.requests.rpc.witness_link import WitnessLink
 from tests.simulation.harness.disks import DATA
 from tests.simulation.harness.node import CLUSTER, PORT
 from tests.simulation.harness.world import START_MS, World
+from tests.support.native import MemoryFiles
 
 if TYPE_CHECKING:
     from tests.simulation.harness.node import Node

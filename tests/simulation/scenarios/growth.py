@@ -18,7 +18,6 @@ from typing import Any
 from unittest import mock
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.region_paths import MESH, Topology
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.control.region_health.alert_delivery import Alerts
@@ -37,6 +36,7 @@ from tests.simulation.harness.engine_store import EngineStore
 from tests.simulation.harness.network import Network
 from tests.simulation.harness.node import Node
 from tests.simulation.harness.world import World
+from tests.support.native import MemoryFiles
 from tests.support.replication import RingMemory
 
 NEAR_SECONDS, FAR_SECONDS = 0.0005, 0.05

@@ -11,7 +11,6 @@ import trio
 
 from everwrite.crdt.clock import covers
 from everwrite.errors import ConfigError, EverwriteError, WriteTimeout
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.residency import Phase
 from everwrite.server.common.settings.global_settings import parse_pairs
 from everwrite.server.common.util.cadence import IDLE_SECONDS
@@ -20,6 +19,7 @@ from everwrite.server.replication.protocol.catchup.saved_resyncs import SUSPENDE
 from tests.simulation.harness.cluster import ClusterNode, ClusterScenario
 from tests.simulation.harness.disks import DATA
 from tests.support.markers import Frames, contains
+from tests.support.native import MemoryFiles
 
 # Each is the start of some keys and of their members. The last has no rule.
 MARKERS = (b"a:MARKER", b"b:MARKER", b"c:MARKER")

@@ -3,6 +3,8 @@
 include "faulty_files.pyx"
 include "key_access.pyx"
 include "lsm_cursor.pyx"
+include "memory_content.pyx"
+include "memory_files.pyx"
 include "partition_sizes.pyx"
 include "positions.pyx"
 include "stream_access.pyx"

@@ -21,7 +21,7 @@ from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.database_keys import LATE_MARK
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import ClockDriftError, ReadOnlyError, TooLargeError
-from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.scratch_files import ScratchFiles
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 from everwrite.types.content import NO_CONTENT, KeyContent
@@ -160,7 +160,7 @@ def late_values(
 
 def scratch_store(like: Store) -> Database:
     """An empty store in memory, at the time of another."""
-    return open_database("/scratch", "os", files=MemoryFiles(), background=False, now_ms=like.wall_ms())
+    return open_database("/scratch", "os", files=ScratchFiles(), background=False, now_ms=like.wall_ms())
 
 
 def _field_of(write: LateWrite) -> bytes:

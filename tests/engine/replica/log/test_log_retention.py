@@ -6,10 +6,9 @@ import pytest
 
 from everwrite.api.database import open_database
 from everwrite.errors import LogCutError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.log import log_retention
 from everwrite.replica.space.shredding import Shredder
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.stores import open_store, send_changes
 
 KEPT_ANYWAY = 20_000

@@ -9,9 +9,8 @@ from everwrite.api.database import open_database
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.need import Prerequisite
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.log.ordered_writes import OrderedWrites
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.stores import open_store, send_changes
 
 BITS, EVERY, ENDLESS = 4, b"\xff\xff", (1 << 64) - 1

@@ -8,8 +8,8 @@ import pytest
 
 import everwrite
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.log import log_retention
+from tests.support.native import MemoryFiles
 from tests.support.stores import open_store, send_changes
 
 SHORT = 10_000

@@ -11,8 +11,8 @@ import pytest
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.need import Dependency
 from everwrite.errors import ProtocolError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.read_repair import question_about
+from tests.support.native import MemoryFiles
 
 Write = Callable[[Database], object]
 

@@ -16,14 +16,13 @@ from everwrite.crdt.need import Joining, Need
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, ReadOnlyError, WrongTypeError
 from everwrite.fs.files import PosixFiles
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import join_in_steps
 from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.kinds import SAMPLES
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.sampling import seeds
 from tests.support.small_parts import use_small_parts
 from tests.support.stores import open_store, replayed, send_changes

@@ -7,12 +7,12 @@ import pytest
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.need import Joining
 from everwrite.crdt.parts import as_body
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.receiving.state_records import apply_and_record, has_deferred_joins, join_deferred
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import join_in_steps, join_state_batch
 from tests.support.compiled import patch_compiled
 from tests.support.kinds import SAMPLES
+from tests.support.native import MemoryFiles
 from tests.support.small_parts import use_small_parts
 from tests.support.stores import open_store, replayed, send_changes
 

@@ -8,11 +8,11 @@ from everwrite.crdt.batch import CHANGES, CLAIM_RECORD, RECORD, STATES, decode_b
 from everwrite.crdt.need import Dependency, Joining, Need
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import LogCutError, ProtocolError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.receiving.state_records import apply_and_record, has_deferred_joins, join_deferred, set_recording
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.repair.read_repair import Conversation
 from tests.support.compiled import patch_compiled
+from tests.support.native import MemoryFiles
 from tests.support.small_parts import use_small_parts
 from tests.support.stores import open_store, send_changes
 

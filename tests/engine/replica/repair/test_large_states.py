@@ -15,13 +15,12 @@ from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.errors import GapError, ReadOnlyError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.state_parts import StateParts
 from everwrite.replica.sending.resync_cursor import ResyncCursor
 from tests.support.kinds import SAMPLES
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.small_parts import use_small_parts
 
 NOW_MS = 1_700_000_000_000

@@ -16,13 +16,13 @@ from everwrite import ClockDriftError, ClosedError, ProtocolError, TooLargeError
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import PART_BYTES
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.read_repair import Conversation, answer, forget_parts, join_states
 from tests.reference.model import join, normal
 from tests.reference.workload import make_request
 from tests.simulation.harness.engine_store import EngineStore
 from tests.support import ROOT
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples, seeds
 
 START_MS = 1_700_000_000_000

@@ -9,12 +9,12 @@ import pytest
 from everwrite import GapError, ProtocolError, StorageError
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import decode_batch, encode_batch
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.protocol.protocol import Identity, Role, State
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Batch, Message, Relayed, Resync, ResyncEnd
+from tests.support.native import MemoryFiles
 
 
 def open_store(store_id: int) -> Database:

@@ -17,10 +17,10 @@ from everwrite.api.database import Database, open_database
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.stability import announcement_name, encode_announcement
 from everwrite.errors import LogCutError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.engine.replica.sharding.test_purge import ALL, START_MS, reconcile
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 
 STORES = 3

@@ -12,12 +12,12 @@ import everwrite
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import SELECTED_CLAIM, decode_batch, encode_batch
 from everwrite.errors import LogCutError, ProtocolError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.checkpoint import flushed_horizon
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.support import native
+from tests.support.native import MemoryFiles
 
 START_MS = 1_700_000_000_000
 ALL = set(range(1 << BITS))

@@ -12,7 +12,6 @@ import everwrite
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair.digest_rebuild import rebuild
@@ -21,6 +20,7 @@ from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.tools.doctor import salvage
 from tests.support import native
+from tests.support.native import MemoryFiles
 from tests.support.stores import open_store
 
 BITS = 4

@@ -5,8 +5,8 @@ from __future__ import annotations
 import everwrite
 from everwrite.api.database import Database
 from everwrite.crdt.batch import decode_batch, encode_batch
-from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.replica.space.test_garbage_collection import at, collected, open_store
+from tests.support.native import MemoryFiles
 from tests.support.stores import join_state, send_changes, stream_changes
 
 

@@ -13,7 +13,6 @@ import pytest
 import everwrite
 from everwrite.api.database import Database, open_database
 from everwrite.bindings import access
-from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.replica.space.test_garbage_collection import (
     EXCHANGES,
     START_MS,
@@ -27,6 +26,7 @@ from tests.engine.replica.space.test_garbage_collection import (
 from tests.reference.vocabulary import QUARTER, Kind, Request, Verb, score_bytes
 from tests.reference.workload import AMOUNTS, make_request
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seed_range, sized
 
 MEMBERS = (1, 2, 3)

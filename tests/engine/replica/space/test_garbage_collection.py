@@ -13,11 +13,11 @@ import everwrite
 from everwrite import LogCutError, Stability
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.stability import InStreamReport, decode_report, encode_report, stable_horizon
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from tests.reference.vocabulary import Request, Verb
 from tests.reference.workload import make_request
 from tests.simulation.harness.engine_store import EngineStore
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples, seed_range, sized
 
 START_MS = 1_700_000_000_000

@@ -7,11 +7,11 @@ from random import Random
 import pytest
 
 from everwrite.bindings import access
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from tests.engine.replica.ttl.test_lifetime_records import NOW_MS, resync
 from tests.reference.lifetimes import Replica, View
 from tests.support import native
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seed_range, sized
 from tests.support.stores import collect_garbage, exchange, open_store, send_changes
 

@@ -35,7 +35,7 @@ with open_database(sys.argv[1], "os") as db:
 STORE_IN_A_CYCLE = """
 import gc, os, sys
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
+from tests.support.native import MemoryFiles
 
 def drop_store():
     db = open_database(sys.argv[1], "os", background=False, files=MemoryFiles() if sys.argv[2] == "memory" else None)

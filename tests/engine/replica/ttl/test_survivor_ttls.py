@@ -5,8 +5,8 @@ from itertools import permutations
 import pytest
 
 from everwrite.bindings import access
-from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, at, resync, sharing
+from tests.support.native import MemoryFiles
 from tests.support.stores import collect_garbage, exchange, open_store, send_changes, stream_changes
 
 every_way = pytest.mark.parametrize("deliver", [send_changes, resync])

@@ -7,9 +7,9 @@ import pytest
 
 from everwrite.bindings import contents, siblings
 from everwrite.errors import TooLargeError
-from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.types.bloom.test_bloom import KEY, expected_rate, false_positive_rate, items, runs_of
 from tests.support import native
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds
 from tests.support.stores import (
     assert_join_laws,

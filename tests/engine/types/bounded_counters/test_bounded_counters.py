@@ -14,10 +14,9 @@ from everwrite.api.database import Database, open_database
 from everwrite.bindings import ordered_access
 from everwrite.bindings.discarded import take_notes
 from everwrite.errors import GapError, InsufficientRightsError, OverflowError, WrongTypeError
-from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state
-from tests.support.native import keep_notes
+from tests.support.native import MemoryFiles, keep_notes
 from tests.support.sampling import examples
 from tests.support.stores import join_state, send_changes, stream_changes
 

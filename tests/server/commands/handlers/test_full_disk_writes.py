@@ -8,13 +8,12 @@ import pytest
 
 import everwrite
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from tests.combination.clients import words_of
 from tests.combination.tables.commands import CASES
 from tests.faults.full_disk import Space
 from tests.server.commands.handlers.test_oversized import long_name
 from tests.server.requests.reactor.test_frontend import ask
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.serving import Serving, request
 
 LANE = SimpleNamespace(names="plain")

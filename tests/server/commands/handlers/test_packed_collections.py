@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from everwrite.bindings import discarded, siblings
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.support import native
+from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds, sized
 from tests.support.serving import Serving, request
 from tests.support.stores import collect_garbage, join_state, open_store, send_changes

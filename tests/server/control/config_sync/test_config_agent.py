@@ -15,7 +15,6 @@ import trio.testing
 import everwrite
 from everwrite.api.database import Database
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionError, WriteTimeout
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import retarget
 from everwrite.server.common.placement.register import Ballot, Prepare
@@ -25,6 +24,7 @@ from everwrite.server.control.config_sync import config_agent
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish, newest_in
 from everwrite.server.requests.rpc.rpc import Outcome
 from tests.support.doubles.config import Memory, alone
+from tests.support.native import MemoryFiles
 from tests.support.stores import open_store
 
 PLACES = [("ap", "a"), ("eu", "b"), ("eu", "c"), ("us", "d"), ("us", "e")]

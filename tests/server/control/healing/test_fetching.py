@@ -8,13 +8,13 @@ import pytest
 import trio
 
 from everwrite.errors import ProtocolError, TooLargeError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.table_repair import ALL_LEAVES, TableRepair, leaf_bitmap
 from everwrite.server.control.healing import fetching
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.protocol.wire.messages import Refetch, Refetched
 from tests.engine.integrity.test_table_repair import NOW_MS, flip_at, open_store
 from tests.simulation.harness.storage_faults import table_paths
+from tests.support.native import MemoryFiles
 
 
 @pytest.mark.parametrize("error", [TooLargeError, ProtocolError])

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.common.placement.topology import TopologyView
 from everwrite.server.replication.protocol.catchup.lookahead import Lookahead
@@ -24,6 +23,7 @@ from everwrite.server.replication.replicator.topology.backfills import CARRY_SEC
 from everwrite.server.replication.replicator.topology.log_order import LogOrder
 from tests.simulation.scenarios.transactions import run_pipeline
 from tests.support.compiled import patch_compiled
+from tests.support.native import MemoryFiles
 from tests.support.replication import Network, Node, RingMemory, errors
 from tests.support.sampling import seeds
 from tests.support.stores import replayed

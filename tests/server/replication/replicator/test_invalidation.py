@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.effects import CachesChanged, Effect, KeysChanged
 from everwrite.server.replication.protocol.ring.membership import RingSetup
@@ -14,6 +13,7 @@ from everwrite.server.replication.protocol.wire.messages import Changed, Message
 from everwrite.server.replication.replicator.invalidation import FRAMES_MAX, FRAMES_TAKEN, KEYS_MAX
 from everwrite.server.requests.routing.hot_cache import hash_of_key
 from tests.support.doubles.fake_store import EPOCH_MS
+from tests.support.native import MemoryFiles
 from tests.support.replication import Network, Node, errors
 
 PARTITIONS = 16

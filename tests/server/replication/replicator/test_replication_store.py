@@ -12,9 +12,9 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.replicator.topology.backfills import Backfills
 from everwrite.server.replication.replicator.topology.log_order import STALLED_SECONDS
+from tests.support.native import MemoryFiles
 from tests.support.replication import Network, Node, errors
 from tests.support.serving import Serving, request
 from tests.support.stores import open_store

@@ -10,7 +10,6 @@ import pytest
 
 from everwrite.api.database import open_database
 from everwrite.errors import StorageError
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.sending.resync_cursor import ResyncCursor
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import RingNode, initial_ring
@@ -21,6 +20,7 @@ from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.topology.backfills import Backfills
 from tests.support.bootstrap import FillingNetwork, StoreNode
 from tests.support.compiled import patch_compiled
+from tests.support.native import MemoryFiles
 from tests.support.replication import Network, errors
 from tests.support.sampling import seeds
 from tests.support.small_parts import use_small_parts

@@ -8,7 +8,6 @@ import random
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.replication.protocol.ring.membership import RingSetup
@@ -16,6 +15,7 @@ from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.replication import Replicator
 from everwrite.server.replication.replicator.state_recording import TURN_SECONDS
 from tests.support.compiled import patch_compiled
+from tests.support.native import MemoryFiles
 from tests.support.replication import Network, Node, RingMemory
 from tests.support.sampling import seeds
 from tests.support.small_parts import use_small_parts

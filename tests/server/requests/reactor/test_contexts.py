@@ -11,12 +11,12 @@ import pytest
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.crdt.retirement import without_retired
 from everwrite.crdt.tokens import decode_token, encode_token
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.read_repair import seen_by_writers
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
 from tests.support.doubles.leased import Leased
 from tests.support.doubles.leveled import silent
+from tests.support.native import MemoryFiles
 from tests.support.serving import Peer, request, ticking
 from tests.support.stores import open_store
 

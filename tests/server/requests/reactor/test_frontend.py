@@ -22,14 +22,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.requests.connections.client import Client
 from everwrite.server.requests.connections.latency import LATENCY_BOUNDS
 from everwrite.server.requests.reactor.frontend import TICK_MORE, TICK_WROTE, Frontend
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
 from tests.faults.full_disk import Space
 from tests.support import eventually, eventually_async
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served, serving, ticking
 

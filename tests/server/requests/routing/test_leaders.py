@@ -11,13 +11,12 @@ import pytest
 
 from everwrite.api.database import open_database
 from everwrite.crdt.digest import partition_of
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.request_flags import ASK, LEADERLESS, RELAY
 from tests.support import eventually
 from tests.support.doubles.leased import ALL, BITS, Leased
 from tests.support.doubles.leveled import HELD, silent
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.serving import Serving, request, ticking
 
 

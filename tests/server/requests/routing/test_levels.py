@@ -15,12 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.read_repair import question
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.connections.connection import get_monotonic_ns, set_monotonic_ns
 from tests.support import eventually
 from tests.support.doubles.leveled import HELD, Leveled, silent
+from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, ticking
 

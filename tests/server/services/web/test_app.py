@@ -22,7 +22,6 @@ from starlette.types import ASGIApp
 import everwrite
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.tokens import decode_token, encode_token
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.consistency import Level
@@ -38,7 +37,7 @@ from tests.faults.full_disk import Space
 from tests.support import ROOT, eventually
 from tests.support.doubles.fake_node import FakeNode
 from tests.support.http import headers_of, parse, serve_bytes
-from tests.support.native import WatchedFiles
+from tests.support.native import MemoryFiles, WatchedFiles
 from tests.support.stores import exchange, open_store
 
 

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.ring.membership import RingSetup
@@ -19,6 +18,7 @@ from everwrite.server.replication.protocol.wire.messages import Reconcile, Recon
 from everwrite.server.replication.replicator.background_pace import SLOWDOWN_IDLE, BackgroundPace
 from everwrite.server.replication.replicator.repair import backlog_waits
 from tests.support.bootstrap import PARTITIONS, FillingNetwork, StoreNode
+from tests.support.native import MemoryFiles
 from tests.support.replication import messages
 
 OFTEN = ReplicationSettings(anti_entropy_interval=2.0)

@@ -1,10 +1,13 @@
-"""The content of a file in memory, with the way back to what of it is durable."""
+"""The content of a file in memory, with the way back to what of it is durable.
+
+Functions return OK or ERR_MEMORY. What they do is remembered until it is synced.
+"""
 
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memset
 
-from everwrite.util.status cimport Status
+from everwrite.util._native cimport Status
 
 cdef enum:
     # With more unsynced operations than this on one file, adjoining appends are taken as one.
@@ -13,6 +16,31 @@ cdef enum:
     SECTOR_BYTES = 512
     # Of a mapping, compared at a time.
     LOOK_BYTES = 1 << 14
+
+
+cdef struct Undo:
+    # How to take back one operation that isn't durable yet.
+    bint truncated            # else it was a write
+    uint64_t offset           # of the write; the new size for a truncation
+    size_t length             # of the write; 0 for a truncation
+    uint64_t size_before
+    uint8_t* covered          # the bytes from `offset` on that were overwritten or cut off
+    size_t covered_size
+
+
+cdef struct Content:
+    # What a file holds, and the way back to what of it is durable.
+    # Invariants: size <= capacity; dropped <= undo_count; undos are in order of time; `data` of a mapped
+    # content stays where it is.
+    uint8_t* data
+    size_t size
+    size_t capacity
+    Undo* undos
+    size_t undo_count
+    size_t undo_capacity
+    uint8_t* seen             # while it is mapped: the bytes of `data` up to `seen_size` that the undos know of
+    size_t seen_size
+    size_t dropped            # so many of the first undos no later sync makes durable: one has failed, as on Linux
 
 
 cdef void _take_back(Content* content) noexcept nogil:
@@ -30,6 +58,7 @@ cdef void _take_back(Content* content) noexcept nogil:
 
 
 cdef void content_forget_undos(Content* content) noexcept nogil:
+    """A sync: all of it is durable."""
     cdef size_t i
     for i in range(content.undo_count):
         free(content.undos[i].covered)
@@ -69,6 +98,7 @@ cdef int _resize(Content* content, uint64_t size) noexcept nogil:
 
 
 cdef int content_map(Content* content, size_t size) noexcept nogil:
+    """Let `size` bytes of `data` be changed behind our back. ERR_MEMORY, too, when they are already."""
     cdef uint8_t* data
     cdef uint8_t* seen
     if content.seen != NULL:
@@ -93,6 +123,7 @@ cdef int content_map(Content* content, size_t size) noexcept nogil:
 
 
 cdef int content_look(Content* content) noexcept nogil:
+    """Take what was stored in the mapping since the last time for a write of each changed sector."""
     cdef size_t at = 0
     cdef size_t step
     cdef size_t i
@@ -130,6 +161,7 @@ cdef void content_unmap(Content* content) noexcept nogil:
 
 
 cdef int content_detach(Content* content) noexcept nogil:
+    """Give the mapping's memory to the caller, who frees it, and go on with a copy. What was stored is noted."""
     cdef uint8_t* data
     cdef size_t capacity
     content_unmap(content)
@@ -214,6 +246,8 @@ cdef int content_truncate(Content* content, uint64_t size) noexcept nogil:
 
 cdef class MemoryFile:
     """A file's content. Thread safety: none."""
+
+    cdef Content content
 
     def __dealloc__(self):
         content_forget_undos(&self.content)

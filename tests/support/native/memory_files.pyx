@@ -1,4 +1,4 @@
-"""An in-memory file system, for scratch stores in production. Tests and the simulator also inject crashes and faults.
+"""Files in memory with crashes and faults, for tests and the simulator.
 
 What isn't durable yet is remembered as an undo list: an operation costs no second copy of
 the data, a sync only empties the list, and a crash takes operations back from the newest on.
@@ -15,29 +15,17 @@ cimport cython
 
 import errno as error_numbers
 import os
-from functools import lru_cache
 
-from everwrite.errors import LockedError, StorageError
-
-from everwrite.fs.files cimport Files, OpenMode, set_errno
-from everwrite.fs.mapping cimport FileMapping
-from everwrite.fs.memory_content cimport (
-    Content,
-    MemoryFile,
-    content_detach,
-    content_forget_undos,
-    content_look,
-    content_map,
-    content_put,
-    content_truncate,
-    content_unmap,
-)
-from everwrite.util.pins cimport counted_init
-from everwrite.util.status cimport READING, Status, fault_io
-from everwrite.util.threads cimport (
+from everwrite.fs._native cimport FileMapping, OpenMode, ScratchFiles, folder_of, normal_path, set_errno
+from everwrite.util._native cimport (
+    READING,
+    Status,
+    counted_init,
+    fault_io,
     pthread_mutex_destroy,
     pthread_mutex_init,
     pthread_mutex_lock,
+    pthread_mutex_t,
     pthread_mutex_unlock,
 )
 
@@ -71,17 +59,6 @@ cdef enum:
     GENERATION_COUNT = 1 << 11
 
 
-class _MemoryLock:
-    def __init__(self, locks, path):
-        self._locks = locks
-        self._path = path
-
-    def release(self):
-        """Give the lock back; once more is fine."""
-        if self._locks.get(self._path) is self:
-            del self._locks[self._path]
-
-
 class _Injection:
     def __init__(self, operation, error, path, skip, times, partial):
         self.operation = operation
@@ -90,19 +67,6 @@ class _Injection:
         self.skip = skip
         self.times = times
         self.partial = partial
-
-
-# Of the same few names, at each listing and sync of a folder.
-_normal = lru_cache(1024)(os.path.normpath)
-_dirname = lru_cache(1024)(os.path.dirname)
-
-
-cdef bytes _path(path):
-    return _normal(os.fsencode(path))
-
-
-cdef bytes _folder(bytes path):
-    return _dirname(path) or b"."
 
 
 cdef void _copy_drop(void* memory) noexcept nogil:
@@ -127,7 +91,7 @@ cdef FileMapping* _copied(const uint8_t* data, size_t size) noexcept nogil:
 
 # Destructors close handles and mappings, so the garbage collector must not empty this object's dicts and lists first.
 @cython.no_gc
-cdef class MemoryFiles(Files):
+cdef class MemoryFiles(ScratchFiles):
     """Files in memory: the same interface, fast, with crashes and failures on demand.
 
     One object is one disk: it outlives the stores that are opened on it. `maps_for_reading`: whether files can be
@@ -135,12 +99,22 @@ cdef class MemoryFiles(Files):
     calls one of the methods that only these files have, must be the only one at work.
     """
 
+    # The contents in `_names` are `MemoryFile`s.
+    cdef list _unsynced_names  # (folder, {path: MemoryFile or None before}) in order of time
+    cdef list _opened         # by slot: (MemoryFile, path), or None when closed
+    cdef list _free_slots
+    cdef Content** _contents  # by slot: the same, for use without the GIL; NULL when closed
+    cdef Py_ssize_t _content_capacity
+    cdef dict _mappings       # address -> MemoryFile that is mapped there; None: a crash has taken it away
+    cdef int _generation      # part of a handle: a crash raises it, so that handles of before are refused
+    cdef list _injections     # armed failures
+    cdef bint _armed          # whether there are any
+    cdef public bint maps_for_reading
+    cdef pthread_mutex_t _mutex  # over the contents and their table; whoever holds it doesn't ask for the GIL
+
     def __cinit__(self):
         pthread_mutex_init(&self._mutex, NULL)
-        self._names = {}
         self._unsynced_names = []
-        self._folders = {b"/", b"."}
-        self._locks = {}
         self._opened = []
         self._free_slots = []
         self._injections = []
@@ -225,13 +199,13 @@ cdef class MemoryFiles(Files):
         cdef MemoryFile file
         cdef Content** grown
         cdef Py_ssize_t slot
-        name = _path(path)
+        name = normal_path(path)
         file = self._names.get(name)
         if file is None:
-            if mode == OpenMode.OPEN_READ or _folder(name) not in self._folders:
+            if mode == OpenMode.OPEN_READ or folder_of(name) not in self._folders:
                 return -ENOENT
             file = MemoryFile()
-            self._set_names(_folder(name), {name: file})
+            self._set_names(folder_of(name), {name: file})
         elif mode == OpenMode.OPEN_FRESH and content_truncate(&file.content, 0) < 0:
             raise MemoryError
         if self._free_slots:
@@ -255,17 +229,10 @@ cdef class MemoryFiles(Files):
         self._contents[slot] = &file.content
         return (self._generation << SLOT_BITS) | <int>slot
 
-    cdef _set_names(self, bytes folder, changes):
+    cdef _set_names(self, bytes folder, dict changes):
         """Change names (path -> file, or None to remove) in one step that a crash can take back."""
         self._unsynced_names.append((folder, {name: self._names.get(name) for name in changes}))
-        self._restore_names(changes)
-
-    cdef _restore_names(self, names):
-        for name, file in names.items():
-            if file is None:
-                self._names.pop(name, None)
-            else:
-                self._names[name] = file
+        ScratchFiles._set_names(self, folder, changes)
 
     cdef int close(self, int handle) noexcept nogil:
         cdef Py_ssize_t slot = handle & ((1 << SLOT_BITS) - 1)
@@ -408,22 +375,16 @@ cdef class MemoryFiles(Files):
     cdef int rename(self, const char* source, const char* target) noexcept nogil:
         cdef size_t partial
         cdef int number = self._fails(Operation.ON_RENAME, 0, source, &partial)
-        if number == 0:
-            with gil:
-                number = self._rename(source, target)
         if number:
             return self._fault(0, source, number, "renaming a file")
-        return Status.OK
+        return ScratchFiles.rename(self, source, target)
 
     cdef int unlink(self, const char* path) noexcept nogil:
         cdef size_t partial
         cdef int number = self._fails(Operation.ON_UNLINK, 0, path, &partial)
-        if number == 0:
-            with gil:
-                number = self._unlink(path)
         if number:
             return self._fault(0, path, number, "removing a file")
-        return Status.OK
+        return ScratchFiles.unlink(self, path)
 
     cdef int sync_dir(self, const char* path) noexcept nogil:
         cdef size_t partial
@@ -435,67 +396,12 @@ cdef class MemoryFiles(Files):
             return self._fault(0, path, number, "syncing a directory")
         return Status.OK
 
-    cdef int _rename(self, bytes source, bytes target) noexcept:
-        old = _path(source)
-        new = _path(target)
-        file = self._names.get(old)
-        if file is None or _folder(new) not in self._folders:
-            return ENOENT
-        if old != new:
-            self._set_names(_folder(new), {old: None, new: file})
-        return 0
-
-    cdef int _unlink(self, bytes path) noexcept:
-        name = _path(path)
-        if name not in self._names:
-            return ENOENT
-        self._set_names(_folder(name), {name: None})
-        return 0
-
     cdef int _sync_dir(self, bytes path) noexcept:
-        folder = _path(path)
+        folder = normal_path(path)
         if folder not in self._folders:
             return ENOENT
         self._unsynced_names = [change for change in self._unsynced_names if change[0] != folder]
         return 0
-
-    def listdir(self, path):
-        """The names in the folder `path`, sorted."""
-        folder = _path(path)
-        if folder not in self._folders:
-            raise StorageError(ENOENT, f"listing a directory: {os.strerror(ENOENT)}", os.fsdecode(folder))
-        inside = {name for name in [*self._names, *self._folders] if _folder(name) == folder and name != folder}
-        return sorted(os.fsdecode(os.path.basename(name)) for name in inside)
-
-    def mkdir(self, path):
-        """Make the folder `path` and those above it, durably. One that exists is fine."""
-        folder = _path(path)
-        while folder not in self._folders:
-            if folder in self._names:
-                raise StorageError(
-                    error_numbers.EEXIST, "making a directory: a file of this name exists", os.fsdecode(folder)
-                )
-            self._folders.add(folder)
-            folder = _folder(folder)
-
-    def exists(self, path):
-        """Whether a file or folder `path` exists."""
-        name = _path(path)
-        return name in self._names or name in self._folders
-
-    def lock(self, path):
-        """Take the lock file `path` and return an object whose `release()` gives it back.
-
-        Raises `LockedError`, naming the holder's process id, when it is taken.
-        """
-        name = _path(path)
-        if name in self._locks:
-            raise LockedError(
-                f"{os.fsdecode(name)}: in use by process {os.getpid()}; close the store there first, "
-                "or open another directory"
-            )
-        self._locks[name] = _MemoryLock(self._locks, name)
-        return self._locks[name]
 
     def fail(self, operation, error=EIO, *, path=b"", skip=0, times=1, partial=0):
         """Make calls fail.
@@ -546,7 +452,7 @@ cdef class MemoryFiles(Files):
         changes = []
         for folder, before in reversed(self._unsynced_names):
             changes.append((folder, {name: self._names.get(name) for name in before}))
-            self._restore_names(before)
+            ScratchFiles._set_names(self, folder, before)
         changes.reverse()
         self._unsynced_names.clear()
         if keep is None:
@@ -558,7 +464,7 @@ cdef class MemoryFiles(Files):
             else:
                 own = [after for after in own if keep.random() < 0.5]
             for after in own:
-                self._restore_names(after)
+                ScratchFiles._set_names(self, folder, after)
 
     def copy(self):
         """A second disk with the same content and names, durable and not; nothing is open or locked there.
