@@ -36,6 +36,8 @@ logger = logging.getLogger("everwrite.feed")
 
 # An idle feed with several shards asks their nodes at this interval.
 SHARDED_POLL_SECONDS: Final = 0.03
+# `Source.interrupt` does not reach a read at another node, so that notices a revocation within this time.
+REMOTE_WAIT_SECONDS_MAX: Final = 1.0
 
 _ANSWERS: Final = msgspec.msgpack.Decoder(ShardPage | Expired)
 
@@ -223,6 +225,7 @@ class RegionFeed:
                 # A defect, reached by a client's cursor: it must not be a way to end the node.
                 logger.exception("reading the change feed failed [event=internal]")
                 return "internal error"
+        read = replace(read, wait_seconds=min(read.wait_seconds, REMOTE_WAIT_SECONDS_MAX))
         request = Request(self._call, FEED, msgspec.msgpack.encode(read), _ANSWERS.decode)
         answer: ShardPage | Expired | Outcome = await request(
             node, max(read.wait_seconds, CATCH_UP_SECONDS) + self._timeout_seconds

@@ -45,5 +45,6 @@ class Feed:
             key_map, on_overuse,
         )  # fmt: skip
         remote.servers[FEED] = self.source.serve
+        directory.watchers.append(lambda _before: self.source.interrupt())
         region = RegionFeed(self.source, membership, neighbours, remote.ask, timeout_seconds, key_map)
         self.subscriptions = Subscriptions(region, directory)

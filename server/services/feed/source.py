@@ -76,6 +76,7 @@ class Source:
         self._waiting = trio.lowlevel.ParkingLot()
         self._waiting_since = 0  # the committed position at which `watches_log` was set
         self._rechecks = False  # one of the waiting readers has a timer, for all
+        self._interruptions, self._layout = 0, (membership.ring, key_map())
         self.watches_log = False
         self._regions: dict[int, str] = {}
         self._authors: dict[int, str] = {}
@@ -85,6 +86,11 @@ class Source:
         if self.watches_log and self._reader.committed > self._waiting_since:
             self.watches_log = False
             self._waiting.unpark_all()
+
+    def interrupt(self) -> None:
+        """End the waits of all idle readers, so that they check their rights and this node again."""
+        self._interruptions += 1
+        self._waiting.unpark_all()
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
         """Answer a request of another node."""
@@ -173,9 +179,9 @@ class Source:
         return not any(node == author and applied.get(other, 0) > timestamp for other, node in self._authors.items())
 
     async def _wait_for_more(self, shard: Shard) -> None:
-        committed = self._reader.committed
+        committed, interruptions = self._reader.committed, self._interruptions
         try:
-            while not self._reader.has_more(shard):
+            while not self._reader.has_more(shard) and interruptions == self._interruptions:
                 if not self.watches_log:
                     self._waiting_since, self.watches_log = committed, True
                 await (self._waiting.park() if self._rechecks else self._recheck())
@@ -193,6 +199,9 @@ class Source:
         finally:
             self._rechecks = False
             self.log_grew()
+        before, self._layout = self._layout, (self._membership.ring, self._key_map())
+        if before != self._layout or self._ready_reasons():
+            self.interrupt()
 
     def _learn_names(self) -> None:
         if not self._store.applied.keys() <= self._regions.keys():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -25,8 +25,6 @@ __all__ = ["COMMAND", "Subscription", "Subscriptions"]
 COMMAND: Final = (b"EW.CHANGES",)
 # A snapshot lists keys, and its cursor can name one that the user may not read.
 _SNAPSHOT_COMMAND: Final = (b"SCAN", b"0")
-# An idle feed notices a revocation within this time.
-WAIT_SECONDS_MAX: Final = 1.0
 # Keeps a feed of a few keys from following every write of a busy node.
 QUIET_PAUSE_SECONDS: Final = 0.02
 
@@ -50,9 +48,14 @@ class Subscriptions:
         self._events = 0
 
     async def fetch(
-        self, subscription: Subscription, cursor: str | bytes, wait_seconds: float, restated: Sequence[bytes] = ()
+        self,
+        subscription: Subscription,
+        cursor: str | bytes,
+        wait_seconds: float,
+        restated: Sequence[bytes] = (),
+        has_ended: Callable[[], bool] = lambda: False,
     ) -> Fetched:
-        """The events after `cursor` that the user may read; none if there are none within `wait_seconds`.
+        """The events after `cursor` that the user may read; none after `wait_seconds`, or once it `has_ended`.
 
         Without a cursor the feed starts, and this returns at once. Raises `AuthenticationError`, `CursorError`,
         `CursorExpiredError` and `Unavailable`.
@@ -67,11 +70,11 @@ class Subscriptions:
         if self._directory.policy.check(subscription.user, _SNAPSHOT_COMMAND, selection.database) is not None:
             snapshot = "never"  # the default mode must not end the feed of a user who may not list keys
         while True:
-            wait = max(0.0, min(WAIT_SECONDS_MAX, deadline - trio.current_time()))
+            wait = max(0.0, deadline - trio.current_time())
             page = await self._feed.next_page(shards, selection, snapshot, wait, subscription.host)
             self._authorize(subscription, page.shards)
             events, shards = self._readable(subscription, page.events, page.shards)
-            if events or trio.current_time() >= deadline:
+            if events or trio.current_time() >= deadline or has_ended():
                 self._events += len(events)
                 return Fetched(events, encode_cursor(shards), page.caught_up)
             if page.caught_up:

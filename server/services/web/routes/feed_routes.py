@@ -28,9 +28,8 @@ if TYPE_CHECKING:
 
 ROUTES = Routes()
 
-# An idle stream looks at this interval whether it should end, and sends a checkpoint after so many looks.
-WAIT_SECONDS: Final = 1.0
-IDLE_WAITS: Final = 5
+# An idle stream sends a checkpoint at this interval.
+WAIT_SECONDS: Final = 5.0
 _MEDIA_TYPES: Final = {"sse": "text/event-stream", "ndjson": "application/x-ndjson"}
 _ERRORS: Final[dict[type[Exception], tuple[int, str]]] = {
     AuthenticationError: (403, "forbidden"),
@@ -116,16 +115,14 @@ class _Stream(Response):
         last, gone = b"", scope[GONE_KEY]
         try:
             await write(self._render())
-            idle = 0
             while scope["method"] == "GET" and (self._follow or not self._page.caught_up):
                 if self._draining() or gone():
                     raise Unavailable("the node is stopping: resume at another one")
                 wait = WAIT_SECONDS if self._page.caught_up else 0.0
-                was_caught_up = self._page.caught_up
-                self._page = await self._subscriptions.fetch(self._subscription, self._page.cursor, wait)
-                idle += bool(wait)
-                if self._page.events or idle >= IDLE_WAITS or (self._page.caught_up and not was_caught_up):
-                    idle = 0
+                self._page = await self._subscriptions.fetch(
+                    self._subscription, self._page.cursor, wait, has_ended=self._draining
+                )
+                if self._page.events or self._page.caught_up or wait:
                     await write(self._render())
         except tuple(_ERRORS) as error:
             last = self._line(

@@ -17,12 +17,17 @@ class Log:
         return position < self.committed
 
 
+def source_of(log, state):
+    with open_store(1) as store:
+        source = Source(store, state, *[MagicMock()] * 3, lambda: state.reasons, 1.0, MagicMock(), lambda: state.keys)
+    source._reader = log
+    return source
+
+
 @pytest.mark.trio
 @pytest.mark.parametrize("leavers", [0, 1, 49])
 async def test_an_unannounced_commit_wakes_all_readers_after_any_have_left(autojump_clock, nursery, leavers):
-    with open_store(1) as store:
-        source, log, woken = Source(store, *[MagicMock()] * 5, 1.0, MagicMock()), Log(), []
-    source._reader = log
+    source, woken = source_of(log := Log(), MagicMock(reasons=[])), []
 
     async def read(seconds):
         with trio.move_on_after(seconds):
@@ -37,3 +42,23 @@ async def test_an_unannounced_commit_wakes_all_readers_after_any_have_left(autoj
     log.committed = 1
     await trio.sleep(RECHECK_SECONDS + 0.01)
     assert len(woken) == 50 - leavers
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("changed", ["reasons", "ring", "keys", "users"])
+async def test_idle_readers_sleep_until_the_node_changes(autojump_clock, nursery, changed):
+    source, woken = source_of(Log(), state := MagicMock(reasons=[])), []
+
+    async def read():
+        woken.append(await source._wait_for_more(0))
+
+    for _ in range(20):
+        nursery.start_soon(read)
+    await trio.sleep(10)
+    assert not woken
+    if changed == "users":
+        source.interrupt()
+    else:
+        setattr(state, changed, ["different"])
+    await trio.sleep(RECHECK_SECONDS + 0.01)
+    assert len(woken) == 20

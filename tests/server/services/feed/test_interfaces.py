@@ -164,6 +164,20 @@ def test_revocation_ends_open_feeds(server, admin, rules):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("code", ["forbidden", "unavailable"])
+def test_an_idle_stream_ends_before_its_next_checkpoint(server, monkeypatch, code):
+    monkeypatch.setattr("everwrite.server.services.web.routes.feed_routes.WAIT_SECONDS", 3600)
+    server.set_user("idle", "reset on >idle-secret ~* +@read +@connection")
+    with stream(server, "", "idle") as response:
+        eventually(lambda: server.node.events.feed.source.watches_log)
+        if code == "forbidden":
+            server.set_user("idle", "off")
+        else:
+            monkeypatch.setattr(server.node, "state", "draining")
+        assert next_event(response)["code"] == code
+
+
+@pytest.mark.slow
 def test_a_stalled_consumer_makes_the_node_read_no_further(server, admin):
     def sent():
         return server.call(server.node.statistics)["feed_events_sent"]
