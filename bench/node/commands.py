@@ -162,7 +162,7 @@ class Comparison:
             client.run(after)
         return spent
 
-    def measure(self, pattern: Pattern, seconds: float) -> Result:
+    def measure(self, pattern: Pattern, seconds: float, depth_max: int = DEPTH_MAX) -> Result:
         """The medians of rounds that take about `seconds`. The first round may build an index, and does not count."""
         self.prepare(pattern)
         self.round(pattern, 1)
@@ -171,7 +171,7 @@ class Comparison:
             client.finish_work()
         rounds = [self.round(pattern, 1)]
         if (slowest := max(rounds[0])) < seconds:
-            depth = max(1, min(DEPTH_MAX, int(seconds / slowest)))
+            depth = max(1, min(depth_max, int(seconds / slowest)))
             rounds, deadline = [], time.monotonic() + seconds
             while len(rounds) < 3 or time.monotonic() < deadline:
                 rounds.append(self.round(pattern, depth))
@@ -179,7 +179,7 @@ class Comparison:
         return Result(pattern.text, size=self.size, redis_us=redis_us, everwrite_us=everwrite_us)
 
 
-def compare(patterns: list[Pattern], size: int, seconds: float) -> Iterator[Result]:
+def compare(patterns: list[Pattern], size: int, seconds: float, depth_max: int) -> Iterator[Result]:
     """Measure patterns on new servers. Skips those that need a command which this redis-server lacks."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="everwrite-bench-")))
@@ -191,7 +191,7 @@ def compare(patterns: list[Pattern], size: int, seconds: float) -> Iterator[Resu
         comparison = Comparison(redis, ours, size)
         for pattern in patterns:
             try:
-                yield comparison.measure(pattern, seconds)
+                yield comparison.measure(pattern, seconds, depth_max)
             except ReplyError as error:
                 if not re.match(r"redis, \w+: ERR unknown command", str(error)):
                     sys.exit(f"`{pattern.text}` failed at {size:,} elements: {error}")
@@ -230,11 +230,14 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="default to --sizes 100,5000 --seconds 0.01")
     parser.add_argument("--sizes", type=_sizes, help="elements per key (default: 100,100000)")
     parser.add_argument("--seconds", type=float, help="per pattern and size (default: 0.2)")
+    parser.add_argument("--info", action="store_true", help="only a plain INFO, unpipelined, as clients send it")
     parser.add_argument("--output", choices=("table", "json"), default="table")
     options = parser.parse_args()
     sizes = options.sizes or [100, 5000 if options.quick else 100_000]
     seconds = options.seconds or (0.01 if options.quick else 0.2)
     patterns = [pattern for pattern in PATTERNS if options.filter.search(pattern.text)]
+    if options.info:
+        patterns = [Pattern("info", before="set greeting hello")]
     if not patterns:
         parser.error(f"no pattern matches {options.filter.pattern!r}")
     machine, table = environment(Path(tempfile.gettempdir())), options.output == "table"
@@ -242,7 +245,7 @@ def main() -> None:
         print(*(f"{name}: {value}" for name, value in machine.items()), "", HEADER, sep="\n")
     results = []
     for size in sizes:
-        for result in compare(patterns, size, seconds):
+        for result in compare(patterns, size, seconds, 1 if options.info else DEPTH_MAX):
             results.append(result)
             if table:
                 print(result, flush=True)

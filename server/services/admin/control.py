@@ -20,7 +20,7 @@ from everwrite.server.services.admin.connection_commands import ConnectionComman
 from everwrite.server.services.admin.diagnostics import Diagnostics
 from everwrite.server.services.admin.host import DEFERRED, UNRESOLVED
 from everwrite.server.services.admin.idle_clients import IdleClients
-from everwrite.server.services.admin.info import Info, Totals
+from everwrite.server.services.admin.info import Info
 from everwrite.server.services.admin.keyspace_info import KeyspaceInfo
 from everwrite.server.services.admin.memory_commands import memory_commands
 from everwrite.server.services.admin.parameters import Parameters
@@ -70,10 +70,8 @@ class Control:
         self.info_fields = self._info.fields
         self.port_fields: list[Callable[[Client | None], Mapping[str, dict[str, object]]]] = []
         self._diagnostics: Diagnostics | None = None
-        self._totals = Totals(host)
-        self.statistics_resets: list[Callable[[], object]] = [self._totals.reset]
+        self.statistics_resets: list[Callable[[], object]] = [self._info.totals.reset]
         server, compaction = ServerCommands(host), CompactionCommands(host)
-        self.info_fields["stats"].append(self._totals.fields)
         self.info_fields["memory"].append(self._script_memory)
         self._keyspace = KeyspaceInfo(host.store, lambda: host.frontend.key_map)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]

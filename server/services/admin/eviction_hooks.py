@@ -25,9 +25,6 @@ def add_eviction(control: Control, eviction: Eviction, change: ChangeSettings) -
         nonlocal evicted_before
         evicted_before = eviction.evictor.evicted_keys
 
-    def evicted() -> dict[str, int]:
-        return {"evicted_keys": eviction.statistics()["evicted_keys"] - evicted_before}
-
     def current(database: int | None, field: int) -> str:
         limit = eviction.shared if database is None else eviction.own.get(database)
         return "" if limit is None else str(limit[field])
@@ -40,7 +37,7 @@ def add_eviction(control: Control, eviction: Eviction, change: ChangeSettings) -
             )
             control.parameters.cluster[name if database is None else path] = parameter
     control.statistics_resets.append(reset)
-    control.info_fields["stats"].append(evicted)
+    control.info_fields["stats"].append(lambda: {"evicted_keys": eviction.evictor.evicted_keys - evicted_before})
     control.info_fields["memory"].append(partial(_memory_fields, eviction))
 
 

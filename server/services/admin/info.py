@@ -7,8 +7,8 @@ import os
 import resource
 import secrets
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.rings.ring_host import LocalRing
     from everwrite.server.services.admin.host import Host
 
-__all__ = ["BUILT_IN_MODULES", "SECTIONS", "Info", "RegionInfo", "Totals", "human_bytes"]
+__all__ = ["BUILT_IN_MODULES", "SECTIONS", "Info", "RegionInfo", "human_bytes"]
 
 RUN_ID, STARTED_AT = secrets.token_hex(20), time.monotonic()
 RATE_SECONDS_MIN = 0.1
@@ -84,8 +84,7 @@ def _server(host: Host) -> Lines:
     }
 
 
-def _clients(host: Host) -> Lines:
-    figures = host.frontend.statistics()
+def _clients(figures: Mapping[str, Any]) -> Lines:
     return {
         "connected_clients": figures["connected_clients"],
         "maxclients": figures["clients_max"],
@@ -145,9 +144,8 @@ class Totals:
         """Count from zero again."""
         self._zero = self._host.frontend.statistics()
 
-    def fields(self) -> Lines:
-        """The rate is the mean since an earlier call."""
-        figures = self._host.frontend.statistics()
+    def fields(self, figures: Mapping[str, Any]) -> Lines:
+        """From the frontend's statistics. The rate is the mean since an earlier call."""
         now, commands = time.monotonic(), figures["commands_processed"]
         if now - self._sampled_at >= RATE_SECONDS_MIN:
             self._rate = round((commands - self._sampled_commands) / (now - self._sampled_at))
@@ -233,7 +231,7 @@ def _leadership(leadership: Leadership) -> Lines:
     return lines | leadership.statistics()
 
 
-def _cpu(host: Host) -> Lines:
+def _cpu() -> Lines:
     lines: Lines = {}
     for suffix, who in ("", resource.RUSAGE_SELF), ("_children", resource.RUSAGE_CHILDREN):
         usage = resource.getrusage(who)
@@ -241,56 +239,53 @@ def _cpu(host: Host) -> Lines:
     return lines
 
 
-def _cluster(host: Host) -> Lines:
-    return {"cluster_enabled": 0}
-
-
-def _no_fields(host: Host) -> Lines:
-    return {}
-
-
 def _everwrite(host: Host) -> Lines:
     return {f"store_{name}": value for name, value in host.store.statistics().items()}
 
 
-SECTIONS: dict[str, Callable[[Host], Mapping[str, object]]] = {
-    "server": _server,
-    "clients": _clients,
-    "memory": _memory,
-    "persistence": _persistence,
-    "stats": _no_fields,
-    "replication": _no_fields,
-    "nodes": _no_fields,
-    "cpu": _cpu,
-    "modules": _no_fields,
-    "commandstats": _no_fields,
-    "errorstats": _no_fields,
-    "latencystats": _no_fields,
-    "cluster": _cluster,
-    "keyspace": _no_fields,
-    "everwrite": _everwrite,
-}
+SECTIONS = (
+    "server", "clients", "memory", "persistence", "stats", "replication", "nodes", "cpu", "modules", "commandstats",
+    "errorstats", "latencystats", "cluster", "keyspace", "everwrite",
+)  # fmt: skip
 # Libraries look for these before they use JSON, search or Bloom filters.
 BUILT_IN_MODULES = [
     {"name": name, "ver": version, "path": "", "args": []}
     for name, version in (("ReJSON", 20803), ("search", 21005), ("bf", 20802))
 ]
-_MODULE_LINES = [
-    ("module", f"name={each['name']},ver={each['ver']},api=1,filters=0,usedby=[],using=[],options=[]")
+_MODULE_LINES = "".join(
+    f"module:name={each['name']},ver={each['ver']},api=1,filters=0,usedby=[],using=[],options=[]\r\n"
     for each in BUILT_IN_MODULES
-]
-_DEFAULT = SECTIONS.keys() - {"commandstats", "latencystats", "everwrite", "nodes"}
+)
+_DEFAULT = {*SECTIONS} - {"commandstats", "latencystats", "everwrite", "nodes"}
 # Many clients send a plain INFO on each new connection. Only these of its sections are computed each time.
-_CURRENT = {"clients", "persistence", "stats", "errorstats", "keyspace"}
+_CURRENT = {"clients", "stats", "errorstats", "keyspace"}
+
+
+@lru_cache(maxsize=64)
+def _template_of(section: str, names: tuple[str, ...]) -> str:
+    """A section's text, with `%s` for the value of each field."""
+    lines = "".join(f"{name.replace('%', '%%')}:%s\r\n" for name in names)
+    return f"# {'CPU' if section == 'cpu' else section.capitalize()}\r\n{_MODULE_LINES * (section == 'modules')}{lines}"
 
 
 class Info:
     """Writes INFO's reply. `fields` has, by section, functions that give further fields."""
 
     def __init__(self, host: Host) -> None:
-        self.fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
-        self._host = host
-        self._samples: dict[tuple[object, ...], str] = {}  # by section and the values of its `own` fields
+        self._host, self.totals = host, Totals(host)
+        self._figures: Mapping[str, Any] = {}  # the frontend's, for this reply
+        self.fields: dict[str, list[Callable[[], Mapping[str, object]]]] = {
+            **{name: [] for name in SECTIONS},
+            "server": [partial(_server, host)],
+            "clients": [lambda: _clients(self._figures)],
+            "memory": [partial(_memory, host)],
+            "persistence": [partial(_persistence, host)],
+            "stats": [lambda: self.totals.fields(self._figures)],
+            "cpu": [_cpu],
+            "cluster": [lambda: {"cluster_enabled": 0}],
+            "everwrite": [partial(_everwrite, host)],
+        }
+        self._samples: dict[tuple[object, ...], str] = {}  # by section, loading, and the values of `own` fields
         self._sampled_at = -math.inf
 
     def text(self, wanted: Sequence[str], own: Mapping[str, Callable[[], Mapping[str, object]]]) -> str:
@@ -303,26 +298,25 @@ class Info:
             names = {*SECTIONS}
         elif "default" in names:
             names = names | _DEFAULT
-        write = self._section if wanted else self._sampled_section
+        self._figures, loading, parts = self._host.frontend.statistics(), self._host.frontend.loading, []
         if time.monotonic() >= self._sampled_at + SAMPLE_SECONDS:
             self._samples, self._sampled_at = {}, time.monotonic()
-        return "\r\n".join([write(name, own.get(name, dict)) for name in SECTIONS if name in names])
-
-    def _sampled_section(self, name: str, own: Callable[[], Mapping[str, object]]) -> str:
-        if name in _CURRENT:
-            return self._section(name, own)
-        if (key := (name, *own().values())) not in self._samples:
-            self._samples[key] = self._section(name, own)
-        return self._samples[key]
+        for name in filter(names.__contains__, SECTIONS):
+            given = own.get(name, dict)()
+            if wanted or name in _CURRENT:
+                text = self._section(name, given)
+            elif not (text := self._samples.get(key := (name, loading, *given.values()), "")):
+                text = self._samples[key] = self._section(name, given)
+            parts.append(text)
+        return "\r\n".join(parts)
 
     def drop_samples(self) -> None:
         """Make the next reply current."""
         self._sampled_at = -math.inf
 
-    def _section(self, name: str, own: Callable[[], Mapping[str, object]]) -> str:
-        fields = dict(SECTIONS[name](self._host))
-        for extend in (*self.fields[name], own):
+    def _section(self, name: str, own: Mapping[str, object]) -> str:
+        fields: Lines = {}
+        for extend in self.fields[name]:
             fields |= extend()
-        pairs = [*_MODULE_LINES, *fields.items()] if name == "modules" else fields.items()
-        lines = "".join([f"{key}:{value}\r\n" for key, value in pairs])
-        return f"# {'CPU' if name == 'cpu' else name.capitalize()}\r\n{lines}"
+        fields |= own
+        return _template_of(name, tuple(fields)) % tuple(fields.values())

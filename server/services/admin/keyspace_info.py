@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from operator import itemgetter, sub
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -27,6 +28,8 @@ KEYS_PER_CALL: Final = 10_000
 PAUSE_SECONDS: Final = 1.0
 # So is one with more keys, for an INFO that names no section.
 UNSAMPLED_KEYS: Final = 256
+# Such an INFO repeats the whole section for as long if regional prefixes need more censuses than this.
+UNSAMPLED_CENSUSES: Final = 16
 DISK_POLL_SECONDS: Final = 0.002
 # A failed read looks like a slow one, so the last scan waits for its reads.
 DISK_POLLS_MAX: Final = 500
@@ -38,7 +41,7 @@ Counts = tuple[int, int, float]
 def _live_counts(store: Database) -> list[int]:
     counts = database_key_counts(store)
     with suppress(StorageError):  # clients send INFO when they connect, also during a table repair
-        return [held - expired for held, expired in zip(counts, count_expired(store)[0], strict=True)]
+        return list(map(sub, counts, count_expired(store)[0], strict=True))
     return counts
 
 
@@ -53,7 +56,7 @@ class _Census:
         self._sizes: list[int] = []  # `_live_counts` at the end of the whole scan
         self._next_scan = self._next_sample = 0.0
 
-    def advance(self, *, sampled: bool) -> None:
+    def advance(self, sizes: list[int], *, sampled: bool) -> None:
         if time.monotonic() < (max(self._next_scan, self._next_sample) if sampled else self._next_scan):
             return
         # INFO must still answer when the store has failed.
@@ -63,15 +66,15 @@ class _Census:
                 counts = [(a + x, b + y, c + z) for (a, b, c), (x, y, z) in zip(self._partial, counts, strict=True)]
             if resume is not None or self._resume:
                 self._next_scan = time.monotonic() + PAUSE_SECONDS
-            elif sum(keys for keys, _, _ in counts) > UNSAMPLED_KEYS:
+            elif sum(map(itemgetter(0), counts)) > UNSAMPLED_KEYS:
                 self._next_sample = time.monotonic() + PAUSE_SECONDS
             self._partial, self._resume = counts, resume or b""
             if resume is None:
-                self._whole, self._sizes = counts, _live_counts(self._store)
+                self._whole, self._sizes = counts, sizes
 
     def sample(self, number: int) -> Counts:
-        samples = (scan[number] for scan in (self._whole, self._partial) if scan and scan[number][0])
-        return next(samples, (1, 0, 0.0))
+        scan = self._whole if self._whole and self._whole[number][0] else self._partial
+        return scan[number] if scan and scan[number][0] else (1, 0, 0.0)
 
     def share(self, number: int, size: int) -> int:
         """How many of the `size` stored keys of a database number have the prefix."""
@@ -102,6 +105,10 @@ class KeyspaceInfo:
     def __init__(self, store: Database, key_map: Callable[[], KeyMap]) -> None:
         self._store, self._key_map = store, key_map
         self._censuses: dict[bytes, _Census] = {}
+        # A key map, with the number and the `_terms` of each of its databases.
+        self._layout: tuple[KeyMap | None, list[int], list[dict[bytes, int]]] = None, [], []
+        self._lines: dict[str, str] = {}
+        self._lines_until = 0.0
 
     def resident_fields(self, *, sampled: bool = False) -> dict[str, str]:
         """As `fields`, but raises BlockingIOError instead of waiting for the disk."""
@@ -117,13 +124,17 @@ class KeyspaceInfo:
 
     def fields(self, *, sampled: bool = False) -> dict[str, str]:
         """A line for each database that has keys on this node."""
+        if sampled and len(self._censuses) > UNSAMPLED_CENSUSES and time.monotonic() < self._lines_until:
+            return self._lines
         key_map, sizes, lines = self._key_map(), _live_counts(self._store), {}
-        numbers = [*map(database_number, key_map.ids)]
-        terms = {at: _terms(key_map, each) for at, each in enumerate(key_map.ids) if sizes[numbers[at]]}
+        if key_map is not self._layout[0]:
+            self._layout = key_map, [*map(database_number, key_map.ids)], [_terms(key_map, x) for x in key_map.ids]
+        _, numbers, all_terms = self._layout
+        terms = {at: each for at, each in enumerate(all_terms) if sizes[numbers[at]]}
         prefixes = [prefix for each in terms.values() for prefix in each]
         self._censuses = {prefix: self._censuses.get(prefix) or _Census(self._store, prefix) for prefix in prefixes}
         for census in self._censuses.values():
-            census.advance(sampled=sampled)
+            census.advance(sizes, sampled=sampled)
         for selected, own in terms.items():
             number, size, expiring, ttl_ms = numbers[selected], 0, 0.0, 0.0
             for prefix, sign in own.items():
@@ -139,4 +150,5 @@ class KeyspaceInfo:
                     f"keys={size},expires={expires},avg_ttl={max(int(ttl_ms / expiring), 0) if expires else 0},"
                     f"changes={self._store.user_changes}"
                 )
+        self._lines, self._lines_until = lines, time.monotonic() + PAUSE_SECONDS
         return lines

@@ -18,8 +18,10 @@ __all__ = ["add_pubsub"]
 def add_pubsub(control: Control, pubsub: PubSub) -> None:
     """Register everything of `pubsub` that clients reach through `control`."""
 
-    def fields(*, clients: bool) -> dict[str, int]:
-        return {name: value for name, value in pubsub.statistics().items() if name.endswith("_clients") == clients}
+    def statistics() -> dict[str, int]:
+        figures = pubsub.statistics()
+        del figures["pubsub_clients"], figures["tracking_clients"]
+        return figures
 
     def set_events(text: str) -> None:
         pubsub.keyspace_events = text
@@ -30,8 +32,10 @@ def add_pubsub(control: Control, pubsub: PubSub) -> None:
     control.add(pubsub.commands)
     control.resets.append(pubsub.reset)
     control.client_fields.append(pubsub.client_fields)
-    control.info_fields["clients"].append(lambda: fields(clients=True))
-    control.info_fields["stats"].append(lambda: fields(clients=False))
+    control.info_fields["clients"].append(
+        lambda: {"pubsub_clients": len(pubsub.channels), "tracking_clients": len(pubsub.tracking)}
+    )
+    control.info_fields["stats"].append(statistics)
     limits = _OutputLimits(pubsub.pushes)
     control.parameters.add("client-output-buffer-limit", limits.get, limits.set)
     control.parameters.add("notify-keyspace-events", lambda: pubsub.keyspace_events, set_events)

@@ -13,6 +13,8 @@ import redis
 
 from everwrite.client.addresses import Address
 from everwrite.client.news import Leader, LeaderMap, Levels, read_news
+from everwrite.crdt.database_keys import instance_id
+from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
@@ -20,11 +22,13 @@ from everwrite.server.control.region_health.endpoints import ClientEndpoint
 from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.services.admin.command_info import TOP_LEVEL
 from everwrite.server.services.admin.info import SECTIONS
+from everwrite.server.services.admin.keyspace_info import KeyspaceInfo
 from everwrite.server.services.admin.replication_commands import WAIT_SECONDS_MAX
 from tests.cluster.processes import program
 from tests.reference.resp_twin import children
 from tests.support import eventually
 from tests.support.serving import Peer, Serving, request, served
+from tests.support.stores import open_store
 
 
 @pytest.fixture
@@ -138,6 +142,19 @@ def test_info_has_what_tools_look_for(host: Serving, peer: Peer) -> None:
     assert everything.count("# ") == len(SECTIONS)
     assert info_of(everything)["cmdstat_get"].startswith("calls=2,usec=")
     assert text_of(peer.ask("INFO", "nosuch")) == ""
+
+
+@pytest.mark.parametrize(("prefixes", "shown"), [(2, "keys=2"), (128, "keys=1")])
+def test_a_plain_info_repeats_its_counts_of_many_regional_prefixes(monkeypatch, prefixes, shown):
+    monkeypatch.setattr("everwrite.server.services.admin.keyspace_info.PAUSE_SECONDS", 3600)
+    own = [instance_id(number, "eu") for number in range(16)]
+    key_map = KeyMap(own=own, prefixes={b"p%d:" % number: [0] * 16 for number in range(prefixes)})
+    with open_store(1) as store:
+        keyspace = KeyspaceInfo(store, lambda: key_map)
+        for key in b"a", b"b":
+            store.put(key, b"")
+            line = keyspace.fields(sampled=True)["db0"]
+        assert (line[:6], keyspace.fields()["db0"][:6]) == (shown, "keys=2")
 
 
 def test_a_plain_info_samples_memory_and_counts_keys_exactly(host, peer, monkeypatch):
