@@ -254,9 +254,9 @@ class HomeTable:
         places = self.greeted | {origin >> 16: place for origin, place in origin_names(self._store).items()}
         return {store_id: node for store_id, (its, node) in places.items() if its == region}
 
-    def moves(self) -> list[tuple[Move, bool]]:
-        """The newest move of each bucket and database, and whether this region may write such keys now."""
-        listed = sorted(prefix for prefix in self.numbers if prefix and not is_of_instance(prefix))
+    def moves(self, rows: Iterable[bytes] | None = None) -> list[tuple[Move, bool]]:
+        """The newest move of each bucket and database among `rows`, and whether this region may write its keys now."""
+        listed = sorted(each for each in (self.numbers if rows is None else rows) if each and not is_of_instance(each))
         return [(self._moves[prefix], self.numbers[prefix] == HERE) for prefix in listed if not is_order(prefix)]
 
     def order_moves(self) -> list[Move]:

@@ -154,10 +154,8 @@ class Homes:
 
     def is_home(self, key: bytes) -> bool:
         """Whether this region is the home of a key's bucket or database, so that no other one writes it."""
-        homes = [
-            (len(move.prefix), move.region, here) for move, here in self.table.moves() if key.startswith(move.prefix)
-        ]
-        return bool(homes) and max(homes)[1:] == (self.region, True)
+        homes = self.table.moves(filter(key.startswith, self.table.numbers))
+        return bool(homes) and (homes[-1][0].region, homes[-1][1]) == (self.region, True)
 
     # -- moves ------------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -15,6 +16,7 @@ from everwrite.server.requests.homes.moves import Move
 from everwrite.server.tools.cmdline import cli
 from tests.server.services.web.routes.test_ring_routes import call
 from tests.support.doubles.fake_node import FakeNode
+from tests.support.doubles.homes import HomeParts
 from tests.support.doubles.node_calls import answer_with
 from tests.support.stores import open_store
 
@@ -29,6 +31,13 @@ def test_the_longest_prefix_says_where_a_key_is_written() -> None:
     assert table.home_of(b"cart") is None
     assert table.home_of_all([b"cart", b"orders:us:1"]) == "us"
     assert HomeTable(open_store(2), "us", CONFIGURED).home_of(b"orders:1") == "eu"
+
+
+@pytest.mark.trio
+async def test_a_region_is_the_home_of_a_key_by_its_longest_prefix() -> None:
+    homes = HomeParts(open_store(1), "eu", CONFIGURED | {b"orders:us:eu:": "eu"}, MagicMock(), MagicMock()).homes
+    keys = b"orders:1", b"orders:us:1", b"orders:us:eu:1", b"orders", b"cart"
+    assert [*map(homes.is_home, keys)] == [True, False, True, False, False]
 
 
 def test_a_regional_key_has_an_owner_in_a_cluster_without_homes() -> None:
