@@ -111,7 +111,7 @@ def sorted_set_range(Store store not None, bytes key not None, double first, dou
     found = []
     with nogil:
         store.lock()
-        status = members_open(store.keyspace, borrowed(key), first, last, reverse, behind, False, &it)
+        status = members_open(store.keyspace, borrowed(key), first, last, reverse, behind, &it)
     try:
         while status == 1 and len(found) < limit:
             with nogil:

@@ -14,7 +14,7 @@ from everwrite.keys.collections cimport op_cardinality, op_remove_elements
 from everwrite.replica.store cimport Store
 from everwrite.types.lists.sequences cimport Items
 from everwrite.types.sorted_sets.sorted_sets cimport (
-    MemberRange, Selection, all_members, op_sorted_set_at, op_sorted_set_count, op_sorted_set_rank,
+    MemberRange, Selection, all_members, op_sorted_set_at, op_sorted_set_count_range, op_sorted_set_rank,
     op_sorted_set_select,
 )
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
@@ -43,11 +43,13 @@ def sorted_set_rank(Store store not None, bytes key not None, bytes member not N
 
 def sorted_set_count(Store store not None, bytes key not None, double first, double last):
     """How many members have scores from `first` to `last`, both included."""
+    cdef MemberRange wanted = all_members(False)
     cdef uint64_t count = 0
     cdef int status
+    wanted.score_min, wanted.score_max = first, last
     with nogil:
         store.lock()
-        status = op_sorted_set_count(store.keyspace, borrowed(key), first, last, &count)
+        status = op_sorted_set_count_range(store.keyspace, borrowed(key), &wanted, &count)
         store.unlock()
     store._check(status)
     return count

@@ -73,18 +73,16 @@ cdef int op_sorted_set_score(Keyspace keys, Slice key, Slice member, double* sco
 
 # How many members come before one that is there: 1, or 0 when it isn't.
 cdef int op_sorted_set_rank(Keyspace keys, Slice key, Slice member, uint64_t* rank) noexcept nogil
-# How many scores lie between two, both included (no NaN).
-cdef int op_sorted_set_count(Keyspace keys, Slice key, double first, double last, uint64_t* count) noexcept nogil
 # The member with so many before it, or, from the end, behind it: 1, or 0 when there is none.
 cdef int op_sorted_set_at(
     Keyspace keys, Slice key, uint64_t rank, bint from_end, Slice* member, double* score
 ) noexcept nogil
 
 # Members with scores from `first` to `last`, both included; in reverse, `first` is the greater.
-# With `after`, the walk goes on behind the member `after` at score `first`, or, if `included`, at it.
+# With `after`, the walk goes on behind the member `after` at score `first`.
 # Returns 1 (*it is open), 0 (no such key, *it is NULL), or an error.
 cdef int members_open(
-    Keyspace keys, Slice key, double first, double last, bint reverse, const Slice* after, bint included, Members** it
+    Keyspace keys, Slice key, double first, double last, bint reverse, const Slice* after, Members** it
 ) noexcept nogil
 cdef int members_next(Keyspace keys, Members* it, Slice* member, double* score) noexcept nogil  # 1, 0 at the end
 cdef void members_close(Keyspace keys, Members* it) noexcept nogil

@@ -214,7 +214,7 @@ cdef int op_sorted_set_rank(Keyspace keys, Slice key, Slice member, uint64_t* ra
 
 
 cdef int _count_scores(Keyspace keys, double first, double last, uint64_t* count) noexcept nogil:
-    """As `op_sorted_set_count`, of the loaded key."""
+    """How many scores of the loaded key lie between two, both included (no NaN)."""
     cdef uint8_t score[8]
     cdef uint64_t below = 0
     cdef int status = Status.OK
@@ -230,12 +230,6 @@ cdef int _count_scores(Keyspace keys, double first, double last, uint64_t* count
         status = rank_of(keys, KIND_SORTED_SET, slice_of(score, 8), count)
     count[0] -= below
     return status
-
-
-cdef int op_sorted_set_count(Keyspace keys, Slice key, double first, double last, uint64_t* count) noexcept nogil:
-    cdef int status = keys.begin_as(key, KIND_SORTED_SET)
-    count[0] = 0
-    return status if status <= 0 else _count_scores(keys, first, last, count)
 
 
 cdef int _member_at(Keyspace keys, uint64_t rank, bint from_end, Slice* member, double* score) noexcept nogil:
@@ -266,7 +260,7 @@ cdef int op_sorted_set_at(
 
 
 cdef int members_open(
-    Keyspace keys, Slice key, double first, double last, bint reverse, const Slice* after, bint included, Members** it
+    Keyspace keys, Slice key, double first, double last, bint reverse, const Slice* after, Members** it
 ) noexcept nogil:
     cdef int status = keys.begin_as(key, KIND_SORTED_SET)
     it[0] = NULL
@@ -276,7 +270,7 @@ cdef int members_open(
     if it[0] == NULL:
         return Status.ERR_MEMORY
     walk_prepare(&it[0].walk)
-    status = _aim_members(keys, it[0], first, last, reverse, after, included)
+    status = _aim_members(keys, it[0], first, last, reverse, after, False)
     if status < 0:
         members_close(keys, it[0])
         it[0] = NULL
@@ -286,7 +280,7 @@ cdef int members_open(
 cdef int _aim_members(
     Keyspace keys, Members* it, double first, double last, bint reverse, const Slice* after, bint included
 ) noexcept nogil:
-    """Start a prepared walk again, in the loaded key; see `members_open`. A Status."""
+    """Start a prepared walk again, in the loaded key; see `members_open`. `included`: `after` itself counts."""
     cdef uint8_t score[SCORE_SIZE]
     it.walk.reverse = reverse
     it.walk.beyond_edge = not included and (reverse or after != NULL)

@@ -400,7 +400,7 @@ cdef int _find_matches(Keyspace keys, const GeoSearch* search, ScoredList* found
     cdef uint64_t wanted = search.count if search.takes_any else <uint64_t>-1
     cdef int i, status
     for i in range(cover_area(&search.area, ranges) if search.exists else 0):
-        status = members_open(keys, search.key, ranges[i].first, ranges[i].last, False, NULL, False, &members)
+        status = members_open(keys, search.key, ranges[i].first, ranges[i].last, False, NULL, &members)
         while status > 0 and found.count < wanted:
             status = members_next(keys, members, &member, &score)
             meters = _match_distance(search, point_of(score)) if status > 0 else -1

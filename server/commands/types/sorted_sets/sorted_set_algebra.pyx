@@ -79,7 +79,7 @@ cdef int _input_open(Keyspace keys, const Input* source, InputWalk* walk) noexce
     walk.members, walk.elements, walk.score = NULL, NULL, 1.0
     if source.is_set:
         return elements_open(keys, source.key[0], KIND_SET, &walk.elements)
-    return members_open(keys, source.key[0], -INFINITY, INFINITY, False, NULL, False, &walk.members)
+    return members_open(keys, source.key[0], -INFINITY, INFINITY, False, NULL, &walk.members)
 
 
 cdef int _input_next(Keyspace keys, InputWalk* walk) noexcept nogil:
