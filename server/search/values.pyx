@@ -1,7 +1,11 @@
 """The values in results: bytes, floats, sequences of them, and None for a missing one."""
 
+from cpython.conversion cimport PyOS_double_to_string
+from cpython.mem cimport PyMem_Free
 from libc.math cimport fabs, floor, isnan
-from libc.stdio cimport snprintf
+from libc.stdint cimport int64_t, uint8_t
+
+from everwrite.util.decimals cimport write_decimal
 
 from typing import Any
 
@@ -22,14 +26,19 @@ cpdef as_number(value):
 
 cpdef as_text(value):
     """A value as replies have it: numbers are text, with 12 significant digits unless they are integers."""
-    cdef char text[32]
+    cdef uint8_t digits[24]
     cdef double number
     if type(value) is not float:
         return [as_text(each) for each in value] if isinstance(value, (list, tuple)) else value
     number = value
     if number == floor(number) and fabs(number) < 9e18:
-        return text[: snprintf(text, sizeof(text), b"%lld", <long long>number)]
-    return b"nan" if isnan(number) else text[: snprintf(text, sizeof(text), b"%.12g", number)]
+        return digits[: write_decimal(digits, <int64_t>number)]
+    # glibc's snprintf takes its slow path in a process that has loaded the libraries of search.
+    cdef char* text = PyOS_double_to_string(number, c'g', 12, 0, NULL)
+    try:
+        return <bytes>text
+    finally:
+        PyMem_Free(text)
 
 
 def order_of(value, bint descending):

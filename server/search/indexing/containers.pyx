@@ -12,19 +12,23 @@ cdef enum:
     UNSPLIT_ITEMS_MAX = 4096
 
 
-cpdef list untracked_list():
-    """A list that the garbage collector ignores. Its items must not refer back to it."""
-    cdef list items = []
+cdef _untracked(items):
     PyObject_GC_UnTrack(<void*>items)
     return items
 
 
+cpdef list untracked_list():
+    """A list that the garbage collector ignores. Its items must not refer back to it."""
+    return _untracked([])
+
+
 @cython.final
+@cython.no_gc
 cdef class SplitDict:
-    """A mapping from bytes, in `parts` that grow separately. An absent key gives None."""
+    """A mapping from bytes, in `parts` that grow separately. An absent key gives None. It is untracked too."""
 
     def __cinit__(self):
-        self.parts = [{}]
+        self.parts = _untracked([_untracked({})])
 
     def __len__(self):
         return sum(map(len, self.parts))
@@ -33,12 +37,9 @@ cdef class SplitDict:
         cdef dict part = self._part(key)
         part[key] = value
         if len(part) > UNSPLIT_ITEMS_MAX and len(self.parts) == 1:
-            self.parts = [{} for _ in range(DICT_PARTS)]
+            self.parts[:] = [_untracked({}) for _ in range(DICT_PARTS)]
             for key, value in part.items():
                 self._part(key)[key] = value
-
-    def __delitem__(self, key):
-        del self._part(key)[key]
 
     cdef dict _part(self, key):
         # A dict uses the low bits.

@@ -6,18 +6,17 @@ from libc.string cimport memcmp
 
 from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_get, vector_merge
 from everwrite.crdt.digest cimport DigestKey, head_item
-from everwrite.crdt.state cimport KIND_JSON, KIND_MAP, SPACE_USER, Head, head_deadline
+from everwrite.crdt.state cimport KIND_JSON, KIND_MAP, SPACE_USER, Head, head_deadline, show_element
 from everwrite.crdt.state cimport Row as OriginRow
 from everwrite.documents.whole_documents cimport op_document_get
 from everwrite.keys.changes.change_cursor cimport ChangeCursor
-from everwrite.keys.collections cimport op_map_get
 from everwrite.keys.changes.key_changes cimport KEY_OWN, KEY_WAS_LIVE, KeyChange, changed_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport (
     Elements, Keys, elements_close, elements_next, elements_open, key_scan_close, key_scan_next, key_scan_open,
 )
 from everwrite.replica.store cimport Store
-from everwrite.types.hashes.field_ttls cimport op_field_deadline
+from everwrite.types.hashes.field_ttls cimport load_live_field, op_field_deadline
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, slice_compare
 
@@ -36,6 +35,7 @@ cdef enum:
     LOADED_BYTES_PER_STEP = 128 << 10
     LOADED_FIELD_BYTES = 640    # the cost of a field beside its content
     LOADED_BYTES_MAX = 80 << 20
+    PREFETCHED_KEYS = 16
 
 # The urgency of a change. Only other regions' changes are RECENT or, once they are `RECENT_MS` old, BACKLOG.
 AWAITED, RECENT, BACKLOG = range(3)
@@ -196,6 +196,12 @@ cdef inline int _checked(Store store, int status) except -1:
     return status
 
 
+cdef inline int _field_of(Keyspace keys, bytes field, Slice* value) noexcept:
+    """In the loaded hash: 1, 0 if it is absent, or an error."""
+    cdef int status = load_live_field(keys, bytes_slice(field))
+    return status if status <= 0 else show_element(&keys.element, keys.text, value)
+
+
 def read_hash(Store store not None, bytes key not None, list fields not None):
     """The values of these fields (None: absent), and the key's stamp; see `stamp_of`.
 
@@ -217,7 +223,7 @@ def read_hash(Store store not None, bytes key not None, list fields not None):
         version, key_expiry = _version_of(&keys.head), head_deadline(&keys.head)
         expiry = _earlier(key_expiry, field_expiry)
         for field in fields:
-            found = _checked(store, op_map_get(keys, name, bytes_slice(field), &value))
+            found = _checked(store, _field_of(keys, field, &value))
             size = _loaded(size, value) if found else size
             values.append(slice_bytes(value) if found else None)
             if overdue and _checked(store, op_field_deadline(keys, name, bytes_slice(field), &field_expiry)):
@@ -246,10 +252,12 @@ def load_hashes(Store store not None, list stored not None, list fields not None
     cdef dict row
     store.lock()
     try:
+        for key_hash in [keys.prefetch(bytes_slice(key)) for key in stored[:PREFETCHED_KEYS]]:
+            keys.prefetch_entry(key_hash)
         for key in stored:
             row = {} if _checked(store, keys.begin(bytes_slice(key))) == KIND_MAP else None
             for at in range(len(fields) if row is not None else 0):
-                if _checked(store, op_map_get(keys, bytes_slice(key), bytes_slice(fields[at]), &value)):
+                if _checked(store, _field_of(keys, fields[at], &value)):
                     size = _loaded(size, value)
                     row[names[at]] = slice_bytes(value)
             if whole and row is not None and _checked(store, elements_open(keys, bytes_slice(key), KIND_MAP, &walk)):

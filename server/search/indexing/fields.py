@@ -85,7 +85,7 @@ class TermField:
     """TEXT or TAG. If it is SORTABLE, `sort_keys` has each document's first value."""
 
     def __init__(self, field: Field, definition: Definition) -> None:
-        self.field, self.present, self._words_in = field, BitMap(), definition.words_in
+        self.field, self.present, self._definition = field, BitMap(), definition
         stems = field.type == "TEXT" and b"NOSTEM" not in field.flags
         self.terms = Terms(stemmer_of(definition.language) if stems else None)
         self.sort_keys: list[bytes | None] | None = untracked_list() if b"SORTABLE" in field.flags else None
@@ -110,7 +110,7 @@ class TermField:
             if field.type == "TEXT":
                 if terms:
                     terms.append(None)
-                terms += self._words_in(text) if text or b"INDEXEMPTY" not in flags else [b""]
+                terms += self._definition.words_in(text) if text or b"INDEXEMPTY" not in flags else [b""]
                 continue
             for tag in map(bytes.strip, text.split(field.separator)) if field.separator else (text,):
                 if tag or b"INDEXEMPTY" in flags:

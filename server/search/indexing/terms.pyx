@@ -148,6 +148,7 @@ cdef Py_ssize_t _count(
 
 
 @cython.final
+@cython.no_gc
 cdef class Terms:
     """One field's index. `stem(word)` groups the forms of a word; None: no stemming. `size_bytes` is an estimate.
 

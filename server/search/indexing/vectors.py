@@ -180,7 +180,7 @@ class _Graph:
         self._review()
 
     def search(self, vector: Array, wanted: BitMap, k: int, ef: int) -> tuple[Array, Array] | None:
-        """About the `k` nearest of `wanted`, with distances. None if a scan is cheaper, or too few were found."""
+        """About the `k` nearest of `wanted`, with values. None if a scan is cheaper, or too few were found."""
         sparsity = self.count / len(wanted)
         ef = math.ceil(max(ef, k if sparsity == 1 else 2 * k) * sparsity)
         if ef > EF_MAX or ef * VISITS_PER_EF > len(wanted):
@@ -195,7 +195,7 @@ class _Graph:
             if len(kept) < k:
                 return None
             docs, values = docs[kept], values[kept]
-        return docs.astype(np.uint32), values if self._field.metric == "L2" else 1 - values
+        return docs.astype(np.uint32), values
 
 
 class Vectors:
@@ -329,26 +329,26 @@ class Vectors:
             own_ef = math.ceil(ef * max(math.sqrt(len(some) / count), 0.5))
             found = segment.search(vector, some, k, own_ef) if ef and isinstance(segment, _Graph) else None
             docs = docs - some
-            if found is None:
-                if len(some) > self._step:
-                    yield from self._scan_in_parts(vector, some, take)
-                    continue
-                found = self._scan(segment, vector, some)
+            if found is None and len(some) > self._step:
+                for part in slices_of(some, self._step):
+                    yield from self.distances(vector, part, take)
+                continue
+            ids, values = found or self._scan(segment, vector, some)
+            if self._field.metric != "L2":
+                np.subtract(1, values, values)
             if self._field.metric == "COSINE":
-                found[1][found[1] < _ROUNDING] = 0
-            take(*found)
+                values[values < _ROUNDING] = 0
+            take(ids, values)
             yield None
 
-    def _scan_in_parts(self, vector: Array, docs: BitMap, take: Callable[[Array, Array], object]) -> Steps[None]:
-        for some in slices_of(docs, self._step):
-            yield from self.distances(vector, some, take)
-
     def _scan(self, segment: _Flat | _Graph, vector: Array, docs: BitMap) -> tuple[Array, Array]:
-        matrix, is_l2 = segment.rows, self._field.metric == "L2"
-        if len(docs) == segment.count and not is_l2:
-            return segment.owners.values[: segment.count].astype(np.uint32), 1 - matrix @ vector
-        ids = ids_in(docs)
-        rows, values = self._rows.values.take(ids), np.empty(len(ids), np.float32)
+        """Like a graph's search, it gives inner products unless the metric is L2."""
+        matrix, values, is_l2 = segment.rows, np.empty(len(docs), np.float32), self._field.metric == "L2"
+        if len(docs) == segment.count:
+            kernel = faiss.fvec_L2sqr_ny if is_l2 else faiss.fvec_inner_products_ny
+            kernel(*map(faiss.swig_ptr, (values, vector, matrix)), len(vector), len(docs))
+            return segment.owners.values[: segment.count].astype(np.uint32), values
+        rows = self._rows.values.take(ids := ids_in(docs))
         kernel = faiss.fvec_L2sqr_by_idx if is_l2 else faiss.fvec_inner_products_by_idx
         kernel(*map(faiss.swig_ptr, (values, vector, matrix, rows)), len(vector), 1, len(ids))
-        return ids, values if is_l2 else 1 - values
+        return ids, values

@@ -167,10 +167,11 @@ cdef class Matcher:
         if found and weight:
             counted = []
             for place in places:
-                if own := found & place.docs:
+                if own := found if len(places) == 1 else found & place.docs:
                     counted.append((place.field, array("I", place.terms).tobytes(), own))
                     self._memory.add(own.__sizeof__() + 40 * len(place.terms))
-            self.scorer.add_word(weight, anywhere.intersection_cardinality(self._live), counted)
+            containing = len(found) if docs is self._live else anywhere.intersection_cardinality(self._live)
+            self.scorer.add_word(weight, containing, counted)
         return found
 
     def _phrase(self, node, docs, double weight):

@@ -52,7 +52,7 @@ class Field:
     identifier: bytes
     name: bytes
     type: str
-    flags: list[bytes] = field(default_factory=list)
+    flags: tuple[bytes, ...] = ()
     weight: float = 1.0
     separator: bytes = b""
     algorithm: str = ""
@@ -179,7 +179,7 @@ def _field(words: Words, *, json: bool) -> Field:
             break
     if b"SORTABLE" in flags and (json or kind == "NUMERIC" or b"CASESENSITIVE" in flags):
         flags.add(b"UNF")
-    parsed.flags = [flag for flag in _FLAGS[kind] if flag in flags]
+    parsed.flags = tuple(flag for flag in _FLAGS[kind] if flag in flags)
     return parsed
 
 

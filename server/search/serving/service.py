@@ -283,10 +283,7 @@ def _import_libraries() -> ModuleType:
         mmap.mmap(-1, LIBRARIES_ADDRESS_BYTES, mmap.MAP_PRIVATE, mmap.PROT_READ).close()
     except OSError:
         raise MemoryError(f"they need {LIBRARIES_ADDRESS_BYTES >> 20} MiB of address space") from None
-    module = importlib.import_module("everwrite.server.search.serving.commands")
-    numpy = importlib.import_module("numpy")
-    numpy.ones((1024, 256), "f") @ numpy.ones(256, "f")  # BLAS maps its buffer at the first product
-    return module
+    return importlib.import_module("everwrite.server.search.serving.commands")
 
 
 def _slice_seconds(indexes: Indexes) -> float:

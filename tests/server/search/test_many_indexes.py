@@ -1,5 +1,6 @@
 """No step's work grows with the number of indexes."""
 
+import gc
 from itertools import count
 from types import SimpleNamespace
 
@@ -17,6 +18,20 @@ from everwrite.server.commands.handlers.index_catalog import (
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing.indexes import FOLLOW_SECONDS
 from tests.support.search import keys_in
+
+
+def test_the_garbage_collector_traverses_no_terms_and_few_objects_of_a_field(searcher):
+    searcher.create("SCHEMA " + " ".join(f"f{number} TEXT" for number in range(500)))
+    searcher.hset("k", f0=" ".join(f"w{number}" for number in range(5000)))
+    gc.collect(0)
+    gc.disable()
+    try:
+        assert searcher.keys("@f0:w4999") == ["k"]
+        tracked = [each for each in gc.get_objects(0) if type(each) is not tuple]  # tuples go at the first collection
+    finally:
+        gc.enable()
+    assert 2 * 500 <= len(tracked) < 3 * 500
+    assert not any(type(each) is dict and b"w4999" in each for each in tracked)
 
 
 def test_definitions_are_followed_in_steps(searcher):

@@ -7,6 +7,7 @@ from pyroaring import BitMap
 from everwrite.server.search.indexing import vectors
 from everwrite.server.search.indexing.vectors import Vectors, parse_vector
 from everwrite.server.search.schema.definitions import Field
+from everwrite.server.search.values import as_text
 from tests.support.search import finish
 
 
@@ -69,6 +70,26 @@ def test_searches_amid_updates_and_moves(monkeypatch, metric):
     assert max(sizes) < 1.5 * sizes[0]
     index.put(live.min(), parse_vector(field, points[live.min()].tobytes()))
     assert index.backlog == 0
+
+
+@pytest.mark.parametrize("metric", ["L2", "IP", "COSINE"])
+@pytest.mark.parametrize("dimensions", [1, 15, 16, 37, 1030])
+def test_a_scan_is_exact_for_any_length(metric, dimensions):
+    field, points = field_of(metric, dimensions=dimensions), np.random.default_rng(1).normal(size=(9, dimensions))
+    index = Vectors(field)
+    for doc, point in enumerate(points):
+        index.put(doc, parse_vector(field, point.tolist()))
+    for docs in [*range(9)], [0], [0, 3, 8]:
+        finish(distances(index, parse_vector(field, points[0].tolist()), BitMap(docs), found := []))
+        assert [doc for _, doc in found] == docs
+        assert np.allclose([value for value, _ in found], exact(metric, points, points[0])[docs], atol=1e-4)
+        assert metric == "IP" or found[0][0] == 0
+
+
+def test_a_distance_has_twelve_significant_digits():
+    for number in 0.1, 1 / 3, -2.5e-7, 1e19, 123456789012.5, 1.5e300, 5e-324, np.inf, -np.inf, np.nan:
+        assert as_text(number) == b"%.12g" % number
+    assert as_text([-0.0, -17.0, 8e18]) == [b"0", b"-17", b"8" + b"0" * 18]
 
 
 @pytest.mark.parametrize(
