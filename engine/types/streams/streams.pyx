@@ -6,6 +6,7 @@ from libc.string cimport memset
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport KIND_STREAM, MAX_VALUE, element_clear, element_key, head_count
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport walk_free, walk_next
@@ -25,6 +26,7 @@ cdef enum:
     WRITERS_KEPT = 16          # from this many writers or dots on, the summary is consolidated
     GAP_ENTRIES = 1024         # a writer records a gap when others added this many since its last entry
     CHANGE_BYTES = 1 << 20     # a larger trim is split into several changes
+    GROUP_ENTRIES_MAX = 1000000     # a longer trim might not fit into an atomic group, and takes several steps
 
 cdef uint64_t NEGATIVE_TOTALS = <uint64_t>3 << 62  # a total from here up has wrapped below zero
 cdef uint8_t summary_tag = STREAM_SUMMARY
@@ -411,13 +413,16 @@ cdef int op_stream_trim(Keyspace keys, Slice key, const Trim* trim, int64_t* rem
     elif trim.rule == TrimRule.TRIM_MIN_ID:
         status = _count_below(keys, trim, &wanted)
         wanted = _removable(trim, wanted, summary.length)
+    cdef bint groups = status >= 0 and not keys.atomic and 0 < wanted <= GROUP_ENTRIES_MAX
+    if groups and (status := atomic_begin(keys)) < 0:
+        return status
     while status >= 0 and <uint64_t>removed[0] < wanted:
         if removed[0]:
             status = keys.begin(key)
             if status != KIND_STREAM:
                 break
         status = _remove_oldest(keys, wanted, removed)
-    return min(status, 0)
+    return atomic_finish(keys, min(status, 0)) if groups else min(status, 0)
 
 
 # ---- deleting ----

@@ -310,6 +310,18 @@ def test_a_concurrent_entry_survives_a_delete_and_a_trim(regions: Regions) -> No
     assert (values(us), Stream(us, KEY).summary.length, Stream(us, KEY).groups()) == ([b"new"], 1, [])
 
 
+@pytest.mark.slow
+def test_a_replica_applies_a_trim_of_several_changes_whole(regions: Regions) -> None:
+    us, eu, _ = regions
+    for _ in range(60_000):
+        add(us)
+    exchange(us, eu)
+    native.stream_trim(us, KEY, 1)
+    for batch in us.changes(eu.applied):
+        eu.apply(batch)
+        assert Stream(eu, KEY).summary.length == 1
+
+
 def test_an_expired_stream_starts_anew(regions: Regions) -> None:
     us = regions[0]
     add(us, b"old", 9)
