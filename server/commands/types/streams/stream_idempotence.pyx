@@ -5,8 +5,9 @@ from libc.stdint cimport uint8_t, uint64_t
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.server.commands.handlers.internal.once_commands cimport ID_BYTES, put_record_key
 from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.storage.walk cimport walk_free
 from everwrite.types.streams.stream_format cimport StreamId, id_equal, stream_id
-from everwrite.types.streams.streams cimport Summary, op_stream_load
+from everwrite.types.streams.streams cimport EntryWalk, Summary, entries_next, entries_open, op_stream_load
 from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.util.coding cimport Slice, buffer_slice, load_u64, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
@@ -36,6 +37,7 @@ cdef int _name_message_record(Call* call, const MessageId* message) noexcept nog
 
 cdef int message_lookup(Keyspace keys, Call* call, const MessageId* message, StreamId* entry) noexcept nogil:
     cdef Summary summary
+    cdef EntryWalk walk
     cdef Slice record
     cdef size_t i
     cdef int status = _name_message_record(call, message) or op_get(keys, buffer_slice(call.scratch), &record)
@@ -44,12 +46,18 @@ cdef int message_lookup(Keyspace keys, Call* call, const MessageId* message, Str
     cdef StreamId added = stream_id(load_u64(record.data), load_u64(record.data + 8))
     cdef uint64_t writer = load_u64(record.data + 16)
     status = op_stream_load(keys, call.args[1], &summary)
-    # A stream that was deleted and created again has other writers.
-    for i in range(summary.writer_count if status > 0 else 0):
+    if status <= 0:
+        return status
+    # A stream that was deleted and created again has other writers. So does one that was rewritten with its entries.
+    for i in range(summary.writer_count):
         if summary.writers[i].id == writer:
-            entry[0] = added
-            return 1
-    return min(status, 0)
+            break
+    else:
+        status = entries_open(keys, &walk, added, added, 1, False) or entries_next(keys, &walk)
+        walk_free(&walk.walk, keys.lsm)
+    if status > 0:
+        entry[0] = added
+    return status
 
 
 cdef int message_record(Keyspace keys, Call* call, const MessageId* message, StreamId entry) noexcept nogil:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from everwrite.bindings.overrides import override_page
 from tests.support import eventually
 from tests.support.differential import Both, Error, commands_of, decode, random_commands
 from tests.support.sampling import seeds
@@ -311,6 +312,20 @@ def test_a_replica_knows_the_messages_of_an_idempotent_producer(tmp_path: Path) 
         first = a.ask(*words)
         exchange(here.store, there.store)
         assert (b.ask(*words), b.ask("xlen", "x")) == (first, b":1\r\n")
+
+
+@pytest.mark.parametrize("rewrite", ["rename", "restore", "override"])
+def test_an_idempotent_message_outlasts_a_rewrite_of_its_stream(tmp_path: Path, rewrite: str) -> None:
+    words = "xadd", "x", "idmp", "producer", "message", "*", "f", "v"
+    with served(tmp_path) as host, host.connect() as peer:
+        first = peer.ask(*words)
+        if rewrite == "rename":
+            assert (peer.ask("rename", "x", "y"), peer.ask("rename", "y", "x")) == (b"+OK\r\n",) * 2
+        elif rewrite == "restore":
+            assert peer.ask("restore", "x", 0, decode(peer.ask("dump", "x")), "replace") == b"+OK\r\n"
+        else:
+            assert not override_page(host.store, b"x", {7 << 16: host.store.last_timestamp}, None, 1 << 20)
+        assert (peer.ask(*words), peer.ask("xlen", "x")) == (first, b":1\r\n")
 
 
 def test_hsetex_takes_the_key_conditions_of_valkey_and_checks_sizes_first(both: Both) -> None:
