@@ -439,6 +439,8 @@ cdef class Interpreter:
         self.job.key_count = key_count
         self.job.context = NULL
         self.job.missing = False
+        if cache == BY_FUNCTION:
+            self.store.keyspace.lsm.cache.forbid_restart()  # no undo reaches the variables of a library
         # No key expires while a script runs.
         self.store.clock.manual_ms = self.store.clock.now_ms()
         # Notifications and tracking recognize each command's writes by their timestamps.

@@ -160,6 +160,18 @@ def test_a_restarted_script_is_stored_and_other_scripts_stay_compiled(node: Node
         assert node.ask(peer, "fcall", "count", "0") == b":2\r\n"
 
 
+def test_a_function_that_reads_from_the_disk_changes_its_variables_once(node: Node) -> None:
+    function = "function(_, args) n = n + 1 redis.call('hget', 'hash', args[1]) return n end"
+    with node.connect() as peer:
+        node.disk.refusal = errno.EOPNOTSUPP
+        node.ask(peer, "function", "load", f"#!lua name=l\nlocal n = 0 redis.register_function('count', {function})")
+        node.store.compact()
+        assert node.ask(peer, "fcall", "count", "0", "field:0") == b":1\r\n"
+        node.disk.refusal, node.disk.blocking_reads = errno.EAGAIN, 0
+        assert node.ask(peer, "fcall", "count", "0", "field:400") == b":2\r\n"
+        assert node.disk.blocking_reads
+
+
 def test_notifications_do_not_read_for_themselves_on_a_cold_cache(node: Node) -> None:
     with node.connect() as peer, node.connect() as subscriber:
         node.ask(peer, "config", "set", "notify-keyspace-events", "EA")
