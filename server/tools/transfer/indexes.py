@@ -27,29 +27,31 @@ __all__ = ["DEFINES_INDEX", "IndexTransfer", "check_aliases", "read_indexes"]
 DEFINES_INDEX: Final = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP)")
 _CHANGES_ALIAS: Final = re.compile(rb"_?FT\._?ALIAS")
 _KEPT: Final = "the target keeps its own, which differs: drop that with FT.DROPINDEX to get the source's"
-_NOT_SHOWN: Final = (
-    "FT.INFO does not show PHONETIC, TEMPORARY and SKIPINITIALSCAN, nor always EF_RUNTIME: if the source uses them, "
-    "they are left out"
-)
+_NOT_SHOWN: Final = "FT.INFO does not show TEMPORARY and SKIPINITIALSCAN, nor always EF_RUNTIME: they are left out"
+# Nor does it show PHONETIC, but the plan of a query then has the sound of its word, on a line that starts with "<".
+_SPOKEN_WORD: Final = b"smithereens"
 _NO_ALIASES: Final = "any aliases of search indexes are left out: repeat FT.ALIASADD for them. "
 _UNLISTED_ALIASES: Final = _NO_ALIASES + "Redis lists them only from release 8.10 on"
 _ALIASES_SINCE: Final = 8, 10
 
 
 def check_aliases(server: Connection, report: Report) -> None:
-    """Refuse a source whose indexes have synonyms, or aliases that it cannot list."""
+    """Refuse a source whose indexes have synonyms, phonetic fields, or aliases that it cannot list."""
     if not _is_everwrite(server) and (indexes := read_indexes(server, Report(lambda _: None))):
         if not _has_aliaslist(server):
             report.refuse(_UNLISTED_ALIASES)
-        _check_synonyms(server, indexes, report.refuse)
+        _check_expansions(server, indexes, report.refuse)
 
 
-def _check_synonyms(server: Connection, indexes: Collection[IndexName], left_out: Callable[[str], None]) -> None:
-    replies = server.pipeline([(b"FT.SYNDUMP", each.name) for each in indexes], 0)
-    for index, reply in zip(indexes, replies, strict=True):
-        if reply and not is_unknown_command(reply):
-            cause = f", which cannot be listed ({reply})," if isinstance(reply, ErrorReply) else ""
-            left_out(f"the synonyms of the search index {index}{cause} are left out, so its queries would find less")
+def _check_expansions(server: Connection, indexes: Collection[IndexName], left_out: Callable[[str], None]) -> None:
+    synonyms = server.pipeline([(b"FT.SYNDUMP", each.name) for each in indexes], 0)
+    plans = server.pipeline([(b"FT.EXPLAIN", each.name, _SPOKEN_WORD) for each in indexes], 0)
+    sounds = [b" <" in plan if isinstance(plan, bytes) else plan for plan in plans]
+    for what, replies in ("synonyms", synonyms), ("PHONETIC options", sounds):
+        for index, reply in zip(indexes, replies, strict=True):
+            if reply and not is_unknown_command(reply):
+                cause = f", which cannot be listed ({reply})," if isinstance(reply, ErrorReply) else ""
+                left_out(f"the {what} of the search index {index}{cause} are left out, so its queries would find less")
 
 
 def _is_everwrite(server: Connection) -> bool:
@@ -100,7 +102,7 @@ def read_indexes(
     if found and not _is_everwrite(server):
         report.warn(_NOT_SHOWN)
         _read_aliases(server, found, report)
-        _check_synonyms(server, found, report.fall_short)
+        _check_expansions(server, found, report.fall_short)
     return found
 
 

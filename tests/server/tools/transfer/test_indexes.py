@@ -193,6 +193,17 @@ def test_synonyms_are_not_left_out_silently(source, target, intercept, reply):
     assert any("synonyms" in each["reason"] for each in report.problems)
 
 
+def test_phonetic_fields_are_not_left_out_silently(source, intercept):
+    plan = b"UNION {\n  smithereens\n%b  +smithereen(expanded)\n}\n"
+    replies = {b"FT.ALIASLIST": [b"old"], b"FT.INFO": info_of(b"", b"TAG"), b"FT.EXPLAIN": plan % b""}
+    intercept(source, replies)
+    source.server_info = {"redis_version": "8.10.0"}
+    check_aliases(source, Report(print))
+    replies[b"FT.EXPLAIN"] = plan % b"  <SM0R(expanded)\n"
+    with pytest.raises(ConfigError, match=r"the PHONETIC options of the search index .* Nothing was changed"):
+        check_aliases(source, Report(print))
+
+
 @pytest.mark.parametrize(("field", "drops"), [(b"GEOSHAPE", 0), (b"TAG INDEXMISSING", 1)])
 def test_a_refused_replacement_keeps_the_old_index(source, target, intercept, field, drops):
     transfer = IndexTransfer(source, [target], report := Report(print))
