@@ -20,6 +20,7 @@ __all__ = ["BadFooter", "dump", "dump_libraries", "load", "load_libraries"]
 
 _LIBRARY_OPCODE: Final = b"\xf5"
 _LIBRARY_VERSION: Final = 10
+_COMPRESSED_STRING: Final = b"\0\xc3"  # the type, and the marker of LZF
 _FOOTER: Final = struct.Struct("<HQ")
 
 
@@ -39,8 +40,9 @@ def load(payload: bytes, value_bytes_max: int) -> Value:
     """The value of a payload; see `Reader` for the limit. Raises BadFooter, or another RdbError."""
     reader = _open(payload, value_bytes_max)
     value = reader.value(reader.cursor.byte())
-    # Everwrite dumps strings with version 9.
-    return from_redis(value) if isinstance(value, bytes) and reader.version > 9 else value
+    # Everwrite dumps strings with version 9, as Redis 6 does, but never compresses them.
+    is_foreign = reader.version != 9 or payload.startswith(_COMPRESSED_STRING)
+    return from_redis(value) if isinstance(value, bytes) and is_foreign else value
 
 
 def dump_libraries(codes: Iterable[bytes]) -> bytes:

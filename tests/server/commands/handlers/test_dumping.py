@@ -9,6 +9,7 @@ from typing import get_args
 import pytest
 
 from everwrite.server.commands.rdb import payloads
+from everwrite.server.commands.rdb.hyperloglog import has_redis_hash
 from everwrite.server.commands.rdb.kernels import crc64, encode_length, encode_strings
 from everwrite.server.commands.rdb.values import Hash, List, RdbError, SortedSet, TooLarge, Value
 from everwrite.server.commands.types import form_table
@@ -79,6 +80,16 @@ def test_a_hyperloglog_keeps_its_estimate(both: Both, count: int) -> None:
     both.theirs.ask("pfadd", "k", *range(count))
     both.ours.ask("restore", "k", 0, decode(both.theirs.ask("dump", "k")))
     both.run([["restore", "back", 0, decode(both.ours.ask("dump", "k"))], ["pfcount", "k"], ["pfcount", "back"]])
+
+
+def test_a_hyperloglog_that_redis_6_has_never_counted_has_its_hash_function() -> None:
+    header = b"HYLL" + bytes(11) + b"\x80"
+    string = header + bytes(12_288)
+    # A literal of 17 bytes, and then references to the byte before.
+    compressed = b"\x10" + string[:17] + b"\xe0\xff\0" * 46 + b"\xe0\x86\0"
+    payload = sealed(b"\0\xc3" + encode_length(len(compressed)) + encode_length(len(string)) + compressed)
+    assert has_redis_hash(payloads.load(payload, 1 << 20))
+    assert not has_redis_hash(payloads.load(payloads.dump(string), 1 << 20))
 
 
 def test_options_and_errors(both: Both) -> None:
