@@ -38,6 +38,7 @@ READ_RETRY_SECONDS: Final = 1.0
 REBUILD_BACKOFF: Final = Backoff(15.0, 600.0)
 STEPS_PER_MEASUREMENT: Final = 64
 CHANGES_PER_STEP: Final = 512
+OVERTAKEN_CHANGES_MAX: Final = 16_384
 FOLLOW_SECONDS: Final = 0.002
 # Each slice visits all indexes that have work, so beyond this many it adds only one.
 BUSY_ENTRIES: Final = 64
@@ -132,6 +133,7 @@ class Indexes:
         self.keys_written = 0.0
         self.foreign_stores: frozenset[int] = frozenset()
         self.is_warm = False
+        self._lagged_at = math.inf  # the store's count of changes when `read_changes` last left some unread
         self.plans: dict[Any, Any] = {}
         self._plans_until = 0.0
         self._aliases: dict[tuple[int, bytes], Entry] = {}  # by database id and alias, the index that it named last
@@ -305,8 +307,11 @@ class Indexes:
         """Queue some changed keys. Returns whether more are left."""
         if (changes := self.changes) is None or not changes.lags:
             return False
-        roots = self._subscriptions.roots()
-        taken = changes.take(roots, self.foreign_stores, CHANGES_PER_STEP // self._subscriptions.fanout + 1)
+        # A query waits for the end of the changes, so it has to overtake a resync that adds some between its steps.
+        count, roots = self.store.user_changes, self._subscriptions.roots()
+        limit = CHANGES_PER_STEP + min(max(count - self._lagged_at, 0), OVERTAKEN_CHANGES_MAX)
+        taken = changes.take(roots, self.foreign_stores, int(limit) // self._subscriptions.fanout + 1)
+        self._lagged_at = count if changes.lags else math.inf
         if taken is None:
             for entry in (*self.entries.values(), *self.dropped.values()):
                 if entry.indexer is not None:

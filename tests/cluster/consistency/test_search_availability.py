@@ -79,7 +79,7 @@ class Reader(threading.Thread):
                     with self.node.client() as connection:
                         self.check(connection, f"{self.node.region}{turn}")
                 except (AssertionError, redis.RedisError) as error:
-                    self.problems.append(f"{self.node.name}: {type(error).__name__}: {error}")
+                    self.problems.append(f"{time.strftime('%T')} {self.node.name}: {type(error).__name__}: {error}")
             time.sleep(0.05)
 
     def check(self, connection, tag):

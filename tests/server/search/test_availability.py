@@ -1,5 +1,7 @@
 """What a query waits for: other regions' backlogs, first builds, and indexes that are created again."""
 
+from contextlib import suppress
+
 import pytest
 
 from everwrite.bindings import access
@@ -48,6 +50,20 @@ def test_a_query_waits_for_its_own_region_but_not_for_a_backlog(searcher, remote
     assert searcher.hurried("FT.INFO", "i")["indexing"] == 1
     searcher.settle()
     assert len(searcher.keys()) == 603
+
+
+@pytest.mark.parametrize("send", [send_changes, send_states])
+def test_a_query_overtakes_a_backlog_that_arrives_between_its_steps(searcher, remote, monkeypatch, send):
+    monkeypatch.setattr(indexes, "CHANGES_PER_STEP", 4)
+    searcher.hset("own", g="x")
+    query, steps = searcher.steps("FT.SEARCH", "i", "@g:{x}"), 0
+    with suppress(StopIteration):
+        while steps < 50:
+            fill(remote, 10, f"{steps}:")
+            send(remote.store, searcher.store)
+            next(query)
+            searcher.now, steps = searcher.now + 0.015, steps + 1
+    assert steps < 50
 
 
 @pytest.mark.parametrize("overflows", [False, True])
