@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 from everwrite.api.database import open_database
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import load
+from everwrite.server.replication.protocol.effects import LeadersChanged
+from everwrite.server.requests.pubsub.topics import EXPIRED
 from tests.support import native
 from tests.support.differential import Both, commands_of, decode
-from tests.support.serving import Peer, served
+from tests.support.serving import Peer, served, ticking
 
 SCRIPTS = {
     "strings": """
@@ -154,3 +158,27 @@ def test_a_ttl_that_arrives_after_its_end_is_announced(tmp_path) -> None:
             for batch in remote.changes({}):
                 host.store.apply(batch)
             assert decode(peer.reply())[-1] == b"k"
+
+
+def test_a_node_drops_an_expired_event_that_it_has_had_before_the_subscription(tmp_path):
+    channel = b"__keyevent@0__:expired"
+    first, second = ((EXPIRED, channel, expiry_ms.to_bytes(8) + key) for expiry_ms, key in ((1, b"a"), (2, b"b")))
+    with served(tmp_path) as host, host.connect() as peer:
+        host.call(host.pubsub._deliver_here, [first])
+        peer.ask("subscribe", channel)
+        host.call(host.pubsub._deliver_here, [first, second])
+        assert decode(peer.reply()) == [b"message", channel, b"b"]
+
+
+@pytest.mark.parametrize(("sharded", "lag_ms"), [(False, 60_000), (True, 10_000)])
+def test_a_replica_set_without_a_leader_delays_the_reaping_of_the_others_by_a_bounded_time(tmp_path, sharded, lag_ms):
+    with ticking(tmp_path) as host:
+        pubsub, now_ms = host.pubsub, host.store.wall_ms()
+        pubsub._store = SimpleNamespace(wall_ms=lambda: now_ms)
+        pubsub._frontend = SimpleNamespace(quorums=SimpleNamespace(sharded=sharded))
+        pubsub._events, pubsub._watches_expiry = SimpleNamespace(expired_until_ms=math.inf), True
+        pubsub.leaders_changed(LeadersChanged(True, leaders=(("b", 0b01), ("c", 0b10))))
+        pubsub.leaders_changed(LeadersChanged(True, leaders=(("b", 0b01),)))
+        now_ms += 60_000
+        pubsub._note_announced()
+        assert now_ms - pubsub.reported_expiry_ms() == pytest.approx(lag_ms, abs=300)

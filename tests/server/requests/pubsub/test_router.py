@@ -17,6 +17,7 @@ from everwrite.server.requests.pubsub import router as routing
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.topics import (
     CHANNEL,
+    EXPIRED,
     FLUSH,
     PATTERN,
     REGIONAL,
@@ -88,6 +89,15 @@ def test_a_confirmed_subscription_is_known_in_the_whole_region():
     a.halt()
     network.run(0.1)
     assert c.router.region.receivers(CHANNEL, b"news") == 0
+
+
+def test_every_node_gets_the_expired_events_of_a_subscriber_that_may_move_there():
+    network, (a, b, c) = one_region(3)
+    b.subscribe(CHANNEL, channel := b"__keyevent@0__:expired")
+    network.run_until(b.confirmed)
+    a.publish((EXPIRED, channel, b"key"), (REGIONAL, channel, b"other"), (EXPIRED, b"__keyevent@1__:expired", b"key"))
+    network.run(0.1)
+    assert (b.payloads(), c.payloads()) == ([b"key", b"other"], [b"key"])
 
 
 def test_subscriptions_and_the_setting_reach_a_restarted_node():
