@@ -177,7 +177,8 @@ class Node:
             failover.readiness.add(self._auto_join.ready_reasons)
         self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
         self._rebuild = RebuildGate(core, failover, self.web)
-        redis.control.add(ReplicationCommands(redis, intake, self.scattering.scatter, conflicts.resolvers).handlers())
+        listings, waits = self.scattering.key_commands, self.scattering.waits
+        redis.control.add(ReplicationCommands(redis, intake, listings, waits, conflicts.resolvers).handlers())
         self._started_at = trio.current_time()
         self._nursery: trio.Nursery | None = None
 
@@ -340,7 +341,7 @@ class Node:
             routing.forwarder, routing.home_server, multi_node.missed_keys, multi_node.watermarks, *regions.agents,
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits,
-            self.scattering.scatter.list_here, self.scattering.sweeps, self.search,
+            self.scattering.key_commands, self.scattering.sweeps, self.search,
             self.redis.access, self.messaging.pubsub, self.web.backups, self._auto_join,
             self.web.monitor, self.web.margins, self.web.big_keys, self.web.address_lookup, self.web.history,
             self.web.lost_writes, self.web.pinning, self.locator, self.eviction,

@@ -1,7 +1,9 @@
-"""What clients see around a partition: a resync, messages, the feed's lost changes, a restore; and a flush."""
+"""What clients see around a partition: a resync, messages, the feed's lost changes, a restore, an alias, new disks."""
 
 import os
-from contextlib import ExitStack, contextmanager
+import shutil
+import time
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import chain
 
@@ -139,6 +141,60 @@ def counts_around_a_restore(cluster, region):
     return counts
 
 
+def counts_around_an_alias_move(cluster, region):
+    """The hits of an alias in `region`, which gets a new index, the move and the drop at once. Each finds all pages."""
+    here, there, counts = *(partial(cluster.command, each, DATABASE) for each in (FIRST_REGION, region)), set()
+    schema = "PREFIX", 1, "page:", "SCHEMA", "text", "TEXT"
+    with Connection(cluster.first_up(FIRST_REGION), DATABASE) as connection:
+        # Indexing them takes many queries' time.
+        connection.pipeline([("HSET", page, "text", "kettle " + os.urandom(10_000).hex(" ", 4)) for page in PAGES])
+        connection.pipeline([("FT.CREATE", "old", *schema), ("FT.ALIASADD", "shop", "old")])
+
+    def count(node):
+        with Connection(node, DATABASE) as connection:
+            return connection.call("FT.SEARCH", "shop", "kettle", "LIMIT", 0, 0, "TIMEOUT", 20_000)[0]
+
+    def has_moved():
+        moved = there("FT._LIST") == [b"new"]
+        counts.update(map(count, cluster.up(region)))
+        return moved
+
+    until(lambda: {*map(count, cluster.up(region))} == {len(PAGES)}, "the alias replicates")
+    cluster.network.block(links_of(cluster, region))
+    here("FT.CREATE", "new", *schema)
+    until(lambda: here("FT.SEARCH", "new", "kettle", "LIMIT", 0, 0) == [len(PAGES)], "the new index is built")
+    here("FT.ALIASUPDATE", "shop", "new")
+    here("FT.DROPINDEX", "old")
+    cluster.network.heal(reset=False)
+    until(has_moved, "the alias moves")
+    here("FT.DROPINDEX", "new")
+    here("DEL", *PAGES)
+    until(lambda: not there("EXISTS", *PAGES) and not there("FT._LIST"), "the keys and the index go")
+    return counts
+
+
+def replies_of_an_emptied_region(cluster, region):
+    """What `region` answers about a key while it is cut off with new disks, and after that. It answers b"stored"."""
+    here, there = (partial(cluster.command, each, DATABASE) for each in (FIRST_REGION, region))
+    nodes, replies = cluster.up(region), set()
+    here("SET", "kept", "stored")
+    until(lambda: there("GET", "kept"), "the key replicates")
+    cluster.kill(nodes)
+    for node in nodes:
+        shutil.rmtree(node.folder / "data")
+    cluster.network.block(links_of(cluster, region))
+    cluster.start(nodes)
+    time.sleep(5)  # in which its nodes could elect a leader
+    for node in nodes:
+        with suppress(Refused), Connection(node, DATABASE) as connection:
+            replies.add(connection.call("SET", "kept", "overwritten", "NX", "GET"))
+    cluster.network.heal(reset=True)
+    cluster.wait_ready()
+    replies |= {there("GET", "kept"), here("GET", "kept")}
+    here("DEL", "kept")
+    return replies
+
+
 def feed_without_a_change(cluster, region):
     """The first event for a consumer that has seen a change in `region`, and moves while that is cut off."""
     changes = "EW.CHANGES", "PREFIX", "unreplicated", "FORMAT", "MSGPACK", "BLOCK", 1000, "CURSOR"
@@ -174,6 +230,7 @@ def partition(run, rng, fault):
     for check, wanted, guarantee in (
         (flush_beside_a_home, (True, 1), "a flush in a transaction respects homes"),
         (feed_without_a_change, "snapshot_begin", "the feed takes back lost changes"),
+        (counts_around_an_alias_move, {len(PAGES)}, "an alias never names an unbuilt index"),
         (reads_after_messages, {b"new"}, "a message follows the writes before it"),
         (totals_in_a_resync, {200}, "a resync shows whole transactions"),
     ):

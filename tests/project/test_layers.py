@@ -19,7 +19,7 @@ SERVER = {
     "common": "util process placement dns settings planning",
     "replication": "protocol leadership replicator",
     "commands": "rdb resp handlers+types table auth scripting",
-    "requests": "connections routing eviction reactor pubsub rpc overload quorum homes scatter sessions deferred",
+    "requests": "connections routing eviction reactor pubsub rpc overload quorum homes sessions scatter deferred",
     "search": "steps values messages schema indexing+querying+aggregation serving",
     "control": (
         "operations eviction healing region_health config_sync database_moves residency planning erasure rings "

@@ -160,7 +160,7 @@ class Serving:
         self.resolvers = Resolvers(store, self.policies, reply=self.frontend.reply, names=dict, timeout_seconds=1.0)
         # Looked up at each call: `serving` makes the intake later, and tests replace `scatter`.
         intake, scatter = (lambda *args, **options: self.intake(*args, **options)), (lambda *args: self.scatter(*args))
-        self.control.add(ReplicationCommands(self, intake, scatter, self.resolvers).handlers())
+        self.control.add(ReplicationCommands(self, intake, scatter, scatter, self.resolvers).handlers())
         self.ring = FakeRing()
         self.others: list[ClientEndpoint] = []
         info = RegionInfo(self, self.ring, self.places, lambda: self.coordination.buckets)

@@ -311,8 +311,8 @@ cdef void _note_step(Store store, const Command* command, const Call* call) noex
             note_read(walk.key)
 
 
-cdef bint _may_list(Call* call) noexcept with gil:
-    return call.host == NULL or (<object>call.host).frontend.use_listing()
+cdef bint _may_list(Call* call, bint reads) noexcept with gil:
+    return call.host == NULL or (<object>call.host).frontend.use_listing(reads)
 
 
 cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) noexcept nogil:
@@ -337,7 +337,7 @@ cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) n
         reply_error(call.reply, b"ERR the key begins with a prefix that is reserved for the databases 1 to 15")
     elif inner.args == NULL:
         reply_status(call.reply, Status.ERR_MEMORY)
-    elif (command.listing or command.sweeps) and not _may_list(call):
+    elif (command.listing or command.sweeps) and not _may_list(call, command.family != Family.FAMILY_WRITE):
         reply_error(call.reply, b"TRYAGAIN the node is catching up and may lack keys; nothing was done")
         inner.aborted = True
     elif call.user.size == 0 or call.authorize == NULL or call.authorize(call.policy, command, &inner):

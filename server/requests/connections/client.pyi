@@ -24,6 +24,7 @@ class Client:
     user: bytes
     credential: bytes
     anonymous: bool
+    flags: int
     unserved: bool
     no_evict: bool
     checks_health: bool

@@ -255,6 +255,11 @@ cdef class Client:
         if self.connection != NULL:
             pending_limit(self.connection, <int64_t>(seconds * 1e9))
 
+    @property
+    def flags(self):
+        """The `request_flags` of a virtual connection's batch."""
+        return self.connection.batch.flags if self.connection != NULL else 0
+
     def take_patience(self, double usual):
         """How many seconds the command that begins may wait for other nodes: what was said for it alone, or at most the
         `usual` ones."""

@@ -7,7 +7,7 @@ from collections.abc import Hashable, Sequence
 from everwrite.server.commands.handlers.command_table import key_positions, row_of
 from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.commands.resp.resp import Error, encode, reply_elements
-from everwrite.server.requests.scatter.scatter import GONE
+from everwrite.server.requests.scatter.listings import GONE
 
 __all__ = ["Split", "failure_of"]
 
@@ -61,4 +61,4 @@ def failure_of(replies: Sequence[bytes], *, writes: bool) -> bytes | None:
                 f"again (received {done}, required {len(replies)}); {reason[:200]}"
             )
         )
-    return failures[0] or encode(GONE)
+    return failures[0] or GONE

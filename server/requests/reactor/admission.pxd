@@ -106,5 +106,4 @@ cdef class Admission:
     cdef int _place(self, const Connection* c, const Command* command, int level) noexcept nogil
     cdef bint _is_listing(self, const Connection* c, const Command* command) noexcept nogil
     cdef bint _leads_all(self) noexcept nogil
-    cdef bint _may_list(self, const Connection* c) noexcept nogil
     cdef bint _scans_from_elsewhere(self, const Connection* c, const Command* command) noexcept nogil

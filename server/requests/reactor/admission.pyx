@@ -242,7 +242,7 @@ cdef class Admission:
 
     cdef int _place(self, const Connection* c, const Command* command, int level) noexcept nogil:
         """The verdict in a region of several nodes."""
-        cdef bint leased = self.leaders.governs(level, c.batch.flags)
+        cdef bint is_foreign, leased = self.leaders.governs(level, c.batch.flags)
         if c.batch.request_id and level and (c.batch.tenure < self.leaders.tenure or not leased):
             # Its sender takes the seal of that tenure as proof that the command will not run any more.
             return ADMIT_RETURN
@@ -253,9 +253,10 @@ cdef class Admission:
             return ADMIT_RUN if self.leaders.may_run() else ADMIT_ROUTE
         if self.quorums.sharded and c.read.credit == 0:
             return ADMIT_ROUTE
-        if level == 0 and self._is_listing(c, command) and not self._may_list(c):
+        is_foreign = level == 0 and self._scans_from_elsewhere(c, command)
+        if level == 0 and self._is_listing(c, command) and (is_foreign or not self._leads_all()):
             return ADMIT_DEFER_BRIEFLY
-        return ADMIT_DEFER if level == 0 and self._scans_from_elsewhere(c, command) else ADMIT_RUN
+        return ADMIT_DEFER if is_foreign else ADMIT_RUN
 
     cdef bint lists_at_leader(self, const Connection* c, const Command* command) noexcept nogil:
         return self._is_listing(c, command) and self._leads_all()
@@ -268,14 +269,6 @@ cdef class Admission:
 
     cdef bint _leads_all(self) noexcept nogil:
         return self.leaders.least_role == ROLE_LEADER and self.leaders.live
-
-    cdef bint _may_list(self, const Connection* c) noexcept nogil:
-        """Whether a listing can run at once: it goes on from a cursor of this store, or starts at the leader."""
-        cdef int64_t cursor = 0
-        cdef Slice last
-        if c.parser.count > 1 and not parse_integer(c.parser.args[1], &cursor):
-            return False
-        return cursors_find(&self.cursors, cursor, &last) if cursor else self._leads_all()
 
     cdef bint _scans_from_elsewhere(self, const Connection* c, const Command* command) noexcept nogil:
         """Whether a client's command is a SCAN with a cursor that this store has not issued."""

@@ -130,7 +130,8 @@ cdef bint _waits_for_keys(Executor executor, Connection* c, int level) noexcept 
         return_batch(c, BATCH_NOT_SERVED)   # it waits at its sender, where it holds up no other client
         return True
     if c.disk.since_ns and monotonic_ns() > c.disk.since_ns + WAITED_TIMEOUTS * executor.levels.timeout_ns:
-        return False
+        if not executor.reads.outwaits_resync(c):
+            return False
     return executor.disk_waits.park_reserved(c)
 
 

@@ -357,9 +357,9 @@ cdef class Frontend:
         """
         return self.executor.script_scope.use_undeclared(key, writes)
 
-    def use_listing(self):
-        """As `use_undeclared` for all keys. The command starts again when the node has caught up."""
-        return self.executor.script_scope.use_listing()
+    def use_listing(self, bint reads):
+        """As `use_undeclared` for all keys, which a flush does not read. The command waits for the node to catch up."""
+        return self.executor.script_scope.use_listing(reads)
 
     def note_undeclared_write(self, key):
         """After `use_undeclared`: the handler has changed the key. False: it has to abort."""

@@ -295,6 +295,9 @@ cdef class ForwardQueue:
         self.leaders.check()
         target = self.routes.route(command, &self.rereader, slot.level, flags, slot.tried)
         self.note_home(slot, command, &self.rereader)
+        if command.routed and slot.patient and self.reads.outwaits_resync(slot.connection):
+            slot.deadline_ns = max(slot.deadline_ns, monotonic_ns() + self.levels.timeout_ns)
+            slot.latest_ns = max(slot.latest_ns, slot.deadline_ns)
         if target == TARGET_SPLIT and not (
             command.divisible or self.routes.crosses_sets(command, &self.rereader)
         ):

@@ -114,6 +114,8 @@ cdef class QuorumReads:
         """Whether commands at this level have to ask for whole transactions."""
         return self.partial and (level or self.quorums.alone or not self.quorums.sharded)
 
+    # Whether a client's transaction or script, which may list keys, goes on waiting for a resync beyond its timeout.
+    cdef bint outwaits_resync(self, const Connection* c) noexcept nogil
     # Whether a stored key may show part of a transaction at this level; the store is locked.
     cdef bint may_be_partial(self, int level, Slice key) noexcept nogil
     # Let the replicas be asked for more keys of the command that has just been tried; it then runs again.

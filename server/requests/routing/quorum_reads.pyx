@@ -18,12 +18,14 @@ from everwrite.server.commands.resp.resp cimport (
     Parsed, parser_free, parser_init, parser_next, parser_restart, reply_raw,
 )
 from everwrite.server.requests.connections.connection cimport (
-    KEPT_BUFFER_BYTES, PENDING_NONE, PENDING_QUORUM, Connection, Lack, is_bound, is_dead, list_push, monotonic_ns,
+    KEPT_BUFFER_BYTES, PENDING_NONE, PENDING_QUORUM, Connection, Lack, has_socket, is_bound, is_dead, list_push,
+    monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
 from everwrite.server.requests.connections.databases cimport key_database, stored_command
 from everwrite.server.requests.connections.pending cimport pending_enter
+from everwrite.server.requests.connections.tls cimport peer_closed
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
 from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.quorums cimport LEVELS, Placement, required_of
@@ -107,6 +109,9 @@ cdef class QuorumReads:
                 c.read.refusal = REFUSAL_READ_TIMEOUT
             self.connections.make_ready(c)
         self.connections.asking.size = kept
+
+    cdef bint outwaits_resync(self, const Connection* c) noexcept nogil:
+        return self.any_ahead and has_socket(c) and not (c.pending.limit_ns or c.session.each_ns or peer_closed(c))
 
     cdef bint may_be_partial(self, int level, Slice key) noexcept nogil:
         cdef Dot dot

@@ -150,9 +150,9 @@ cdef class ScriptScope(KeyScope):
         self.note_session(name, False)
         return not (self.stale if verdict == KEYS_UNFETCHED else self.lacks or self.waits)
 
-    def use_listing(self):
+    def use_listing(self, bint reads):
         """See `Frontend.use_listing`."""
-        if (self.frame.call.leased and self.leaders.catching_up) or self.reads.any_ahead:
+        if (self.frame.call.leased and self.leaders.catching_up) or (reads and self.reads.any_ahead):
             self.stale = self.waits = True
             return False
         return True

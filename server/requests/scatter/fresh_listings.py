@@ -1,14 +1,16 @@
 """Starts a listing only at a node that has every acknowledged write of the listed partitions.
 
 That is their leader under a valid lease, or a follower that has applied the leader's positions (Raft's ReadIndex).
-Later pages of a cursor need no check: a scan only promises the keys that exist from its start to its end.
-While a resync may show part of a transaction, another region lists, once it has this one's writes.
+Later pages of a cursor need no check: a scan only promises the keys that exist from its start to its end. Every page
+waits until the writes that it shows are committed.
+
+While a resync may show part of a transaction, another region lists, once it has this one's writes. If none can, the
+reply is PARTIAL, and the listing is tried again for as long as its client waits.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
@@ -34,9 +36,9 @@ if TYPE_CHECKING:
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.rpc.remote import Remote
-    from everwrite.server.requests.rpc.rpc import Outcome
+    from everwrite.server.requests.sessions.whole_reads import WholeReads
 
-__all__ = ["NO_LEADER", "FreshListings"]
+__all__ = ["NO_LEADER", "PARTIAL", "UNSERVED", "FreshListings", "is_later_page"]
 
 NO_LEADER: Final = (
     b"-UNAVAILABLE no leader has confirmed that this listing would be current; try again (required 1, alive 0)\r\n"
@@ -45,6 +47,7 @@ PARTIAL: Final = (
     b"-LOADING this region is getting another one's transactions key by key, and no region can list in its place; "
     b"try again, or ask for the level ONE\r\n"
 )
+UNSERVED: Final = b"-UNSERVED "
 POLL_SECONDS: Final = 0.01
 # How long a follower waits for the leader's positions. It then asks again, since the leader may have changed.
 POSITIONS_SECONDS: Final = 0.75
@@ -61,6 +64,8 @@ class _Run(msgspec.Struct, array_like=True, frozen=True, tag=1):
     flags: int
     database: int = 0
     after: Vector | None = None  # from another region: its positions
+    is_later_page: bool = False
+    needs_whole: bool = True
 
 
 class _Positions(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -73,11 +78,15 @@ _REQUESTS: Final[msgspec.msgpack.Decoder[_Run | _Positions | MissedRequest]] = m
 _VECTOR: Final[msgspec.msgpack.Decoder[Vector]] = msgspec.msgpack.Decoder(Vector)
 
 
+def is_later_page(words: Sequence[bytes]) -> bool:
+    """Whether a listing command goes on from a cursor."""
+    return words[0].lower() == b"scan" and bool(words[1].strip(b"0"))
+
+
 class FreshListings:
     """Runs listings. `quorum_positions()` gives a majority's log positions, or None if too few nodes answer.
 
     `stand_ins(database)` gives the nodes of other regions that list the same keys; None if no resync brings those.
-    `is_checking` and `settle_all` are those of `WholeReads`.
     """
 
     def __init__(
@@ -90,109 +99,145 @@ class FreshListings:
         arrivals: Arrivals,
         applied: Callable[[], Mapping[int, int]],
         quorum_positions: Callable[[], Awaitable[Mapping[int, int] | None]],
-        is_checking: Callable[[], bool],
-        settle_all: Callable[[float], Awaitable[bool]],
+        whole_reads: WholeReads,
         stand_ins: Callable[[int], Sequence[str] | None],
     ) -> None:
         self._leases, self._coordination, self._remote = leases, coordination, remote
         self._missed, self._arrivals, self._quorum_positions = missed, arrivals, quorum_positions
-        self._applied, self._stand_ins = applied, stand_ins
-        self._is_checking, self._settle_all = is_checking, settle_all
+        self._applied, self._whole_reads, self._stand_ins = applied, whole_reads, stand_ins
 
-    def call(
+    async def ask(
         self,
         node: str,
         words: list[bytes],
         seconds: float,
-        done: Callable[[Outcome], object],
         *,
         fresh: bytes | None,
-        database: int = 0,
-        protocol: int = 2,
-    ) -> None:
-        """Have `node` run a listing command, as `Remote.call` does.
+        database: int,
+        protocol: int,
+        needs_whole: bool = True,
+    ) -> bytes | None:
+        """Have `node` run a listing command. Returns its reply, or None if there is none.
 
         `fresh`: a bitmap of the partitions that it has to lead; it answers UNSERVED for those with another leader.
         """
         text, flags = request_in(database, words)
         is_far = "/" in node  # where a scan goes on that `list_elsewhere` has begun
         if fresh is None and not is_far:
-            self._remote.call(node, COMMANDS, text, seconds, done, protocol=protocol, flags=flags)
+            outcome = await self._remote.ask(node, COMMANDS, text, seconds, protocol=protocol, flags=flags)
         else:
-            request = _Run(fresh or b"", text, protocol, flags, database, {} if is_far else None)
-            self._remote.call(node, LISTING, msgspec.msgpack.encode(request), seconds, done)
+            request = _Run(fresh or b"", text, protocol, flags, database, None, is_later_page(words), needs_whole)
+            outcome = await self._remote.ask(node, LISTING, msgspec.msgpack.encode(request), seconds)
+        return outcome.data or None
+
+    async def cover(
+        self,
+        partitions: Iterable[int],
+        ask: Callable[[str, frozenset[int]], Awaitable[bytes | None]],
+        seconds: float,
+        *,
+        at_leaders: bool,
+    ) -> list[bytes]:
+        """The replies to `ask(node, share)` from nodes that cover each partition once. Raises `Unavailable`."""
+        replies, failed, left = [], set[str](), set(partitions)
+        # One timeout may pass at a leader that has stalled, and another at its successor.
+        deadline = trio.current_time() + 2 * seconds
+
+        async def take(node: str, share: frozenset[int]) -> None:
+            nonlocal deadline
+            reply = await ask(node, share)
+            is_served = reply is not None and not reply.startswith(UNSERVED)
+            if is_served or not failed:
+                deadline = max(deadline, trio.current_time() + seconds)  # a count takes many requests
+            if reply is not None and is_served:
+                replies.append(reply)
+                left.difference_update(share)
+            else:
+                failed.add(node)
+
+        shares_of = partial(self._coordination.shares, at_leaders=at_leaders)
+        while left:
+            if failed:
+                await trio.sleep(POLL_SECONDS)
+            # A node that has failed may serve its partitions by now.
+            shares = shares_of(left, without=failed) or shares_of(left)
+            if shares is None or trio.current_time() > deadline:
+                raise Unavailable(
+                    "the replicas of some keys are unreachable (required 1, alive 0)", required=1, alive=0
+                )
+            async with trio.open_nursery() as nursery:
+                for node, share in shares.items():
+                    nursery.start_soon(take, node, share)
+        return replies
 
     async def gather(
-        self, command: Callable[[bytes, Vector], list[bytes]], seconds: float, *, at_leaders: bool, database: int = 0
+        self,
+        command: Callable[[bytes, Vector], list[bytes]],
+        seconds: float,
+        *,
+        at_leaders: bool,
+        database: int,
+        is_patient: Callable[[], bool],
     ) -> list[bytes]:
         """The RESP3 replies of nodes that cover each partition once. Raises `Unavailable`.
 
         `command(bitmap, after)` gives the listing of some partitions; the bitmap is empty if one node lists all.
         `after`: for another region, the positions that it has to show.
+        `is_patient()`: whether the client waits for a resync beyond `seconds`.
         """
-        if at_leaders and (relayed := await self.list_elsewhere(partial(command, b""), seconds, database, 3)):
-            return [relayed[1]]
-        coordination, count = self._coordination, self._coordination.partitions
-        send, receive = trio.open_memory_channel[tuple[str, "Outcome"]](math.inf)
-        replies, failed, left = [], set[str](), set(range(count))
+        count, deadline = self._coordination.partitions, trio.current_time() + seconds * WAITING_PART
 
-        def done(node: str, outcome: Outcome) -> None:
-            send.send_nowait((node, outcome))
+        async def ask(node: str, share: frozenset[int]) -> bytes | None:
+            bitmap = bitmap_of(share, count)
+            words = command(b"" if self._coordination.holds_all_keys and len(share) == count else bitmap, {})
+            fresh = bitmap if at_leaders else None
+            return await self.ask(node, words, seconds, fresh=fresh, database=database, protocol=3)
 
-        # One timeout may pass at a leader that has stalled, and another at its successor.
-        deadline = trio.current_time() + 2 * seconds
-        while left:
-            if failed:
-                await trio.sleep(POLL_SECONDS)
-            shares = coordination.shares(left, without=failed, at_leaders=at_leaders)
-            if shares is None or trio.current_time() > deadline:
-                raise Unavailable(
-                    "the replicas of some keys are unreachable (required 1, alive 0)", required=1, alive=0
-                )
-            for node, share in shares.items():
-                bitmap = bitmap_of(share, count)
-                words = command(b"" if coordination.holds_all_keys and len(share) == count else bitmap, {})
-                fresh = bitmap if at_leaders else None
-                self.call(node, words, seconds, partial(done, node), fresh=fresh, database=database, protocol=3)
-            for _ in shares:
-                node, outcome = await receive.receive()
-                if not outcome.data or outcome.data.startswith(b"-UNSERVED"):
-                    failed.add(node)
-                else:
-                    replies.append(outcome.data)
-                    left -= shares[node]
-        return replies
+        while True:
+            if at_leaders and (relayed := await self.list_elsewhere(partial(command, b""), seconds, database, 3)):
+                replies = [relayed[1]]
+            else:
+                replies = await self.cover(range(count), ask, seconds, at_leaders=at_leaders)
+            if PARTIAL not in replies or not (trio.current_time() < deadline or is_patient()):
+                return replies
 
     async def list_elsewhere(
         self, command: Callable[[Vector], list[bytes]], seconds: float, database: int, protocol: int
     ) -> tuple[str, bytes] | None:
         """The node of another region that has run a listing, and its reply; or no node, and an error.
 
-        None: this region shows whole transactions, and lists itself.
+        None: this region lists itself.
         """
-        if not self._is_checking() or (nodes := self._stand_ins(database)) is None:
+        if not self._whole_reads.is_checking() or (nodes := self._stand_ins(database)) is None:
             return None
-        with trio.move_on_after(seconds * WAITING_PART):
-            pause = POLL_SECONDS
-            while not await self._settle_all(pause):
-                if nodes and await self.catch_up():
-                    after = dict(self._applied())
-                    text, flags = request_in(database, command(after))
-                    payload = msgspec.msgpack.encode(_Run(b"", text, protocol, flags, database, after))
-                    request = Request(self._remote.ask, LISTING, payload, bytes, seconds)
-                    if answers := (await call_peers(request, InTurn(lambda: nodes))).answers:
-                        return answers.popitem()
-                pause = CATCH_UP_SECONDS
+        if await self._whole_reads.settle_all(POLL_SECONDS):
             return None
-        return "", PARTIAL
+        with trio.move_on_after(seconds * WAITING_PART) as waiting:
+            caught_up = await self.catch_up()
+        if waiting.cancelled_caught:
+            return "", NO_LEADER
+        if nodes and caught_up:
+            after = dict(self._applied())
+            text, flags = request_in(database, command(after))
+            payload = msgspec.msgpack.encode(_Run(b"", text, protocol, flags, database, after))
+            request = Request(self._remote.ask, LISTING, payload, bytes, seconds)
+            if answers := (await call_peers(request, InTurn(lambda: nodes))).answers:
+                return answers.popitem()
+        return ("", PARTIAL) if await self._must_wait(database) else None
 
-    async def _await_standing_in(self, database: int, after: Mapping[int, int]) -> None:
-        """Raise `Unavailable` unless this node soon has whole transactions, and the writes of the region that asks."""
+    async def _must_wait(self, database: int) -> bool:
+        """Whether a listing could show part of a transaction whose rest is on its way, even after a short wait."""
+        if not self._whole_reads.is_checking() or self._stand_ins(database) is None:
+            return False
+        return not await self._whole_reads.settle_all(CATCH_UP_SECONDS) and self._whole_reads.is_supplied
+
+    async def _may_stand_in(self, database: int, after: Mapping[int, int]) -> bool:
+        """Whether this node soon has whole transactions, and the writes of the region that asks."""
         with trio.move_on_after(POSITIONS_SECONDS):
             await self._arrivals.reach_writes(after)
-            if await self.catch_up() and await self._settle_all(POLL_SECONDS) and self._stand_ins(database):
-                return
-        raise Unavailable("this node cannot list for another region", required=1, alive=0)
+            if await self.catch_up() and await self._whole_reads.settle_all(POLL_SECONDS):
+                return bool(self._stand_ins(database))
+        return False
 
     async def catch_up(self) -> bool:
         """Wait until this node, which holds every key, has all acknowledged writes. False: the leader has to list.
@@ -239,22 +284,29 @@ class FreshListings:
             fetched = self._missed.known if self._leases.shown.catching_up else {}
             return msgspec.msgpack.encode(merge(self._leases.known(), fetched))
         partitions, flags = decode_mask(request.partitions), request.flags & CONTEXT
+        list_here = partial(self.list_here, request.command, request.protocol, seconds, flags, partitions)
         if request.after is not None:
-            await self._await_standing_in(request.database, request.after)
-            return await self.list_here(request.command, request.protocol, seconds, flags) or NO_LEADER
+            if await self._may_stand_in(request.database, request.after) and (reply := await list_here()):
+                return reply
+            raise Unavailable("this node cannot list for another region", required=1, alive=0)
+        if not request.is_later_page:
+            if refusal := await self._await_lease(request.partitions, seconds):
+                return refusal
+            if request.needs_whole and await self._must_wait(request.database):
+                return PARTIAL
+        return NO_LEADER if (reply := await list_here()) is None else reply
+
+    async def _await_lease(self, partitions: bytes, seconds: float) -> bytes | None:
+        """Wait until this node has all acknowledged writes of the partitions in a bitmap, or return the refusal."""
         with trio.move_on_after(seconds * WAITING_PART) as waiting:
-            others = await self._led_elsewhere(partitions)
+            others = await self._led_elsewhere(decode_mask(partitions))
         if waiting.cancelled_caught:
             return NO_LEADER
         # The sender may be unable to reach the leader.
         if others and not (self._coordination.holds_all_keys and await self.catch_up()):
-            bitmap = others.to_bytes(len(request.partitions), "little")
+            bitmap = others.to_bytes(len(partitions), "little")
             return b"-UNSERVED this node does not lead the partitions %s\r\n" % bitmap.hex().encode()
-        may_be_partial = self._is_checking() and self._stand_ins(request.database) is not None
-        if may_be_partial and not await self._settle_all(seconds / 2):
-            return PARTIAL
-        reply = await self.list_here(request.command, request.protocol, seconds, flags, partitions)
-        return NO_LEADER if reply is None else reply
+        return None
 
     async def list_here(
         self, command: bytes, protocol: int, seconds: float, flags: int, partitions: int = 0
@@ -278,7 +330,7 @@ class FreshListings:
     @property
     def leads_all(self) -> bool:
         """Whether this node may list every partition at once."""
-        return self._leads(self._all) and not self._is_checking()
+        return self._leads(self._all) and not self._whole_reads.is_checking()
 
     async def _led_elsewhere(self, partitions: int) -> int:
         """Wait until this node may list all of `partitions` (returns 0), or other nodes lead some (returns those)."""

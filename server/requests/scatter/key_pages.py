@@ -38,6 +38,7 @@ class KeyPages:
             self._timeout_seconds,
             at_leaders=level > Level.ONE,
             database=database,
+            is_patient=lambda: True,
         )
         return _merged([_page_in(reply) for reply in replies], limit)
 

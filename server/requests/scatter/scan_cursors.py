@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -16,10 +15,10 @@ import msgspec
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.resp.cursors import CursorTable
 from everwrite.server.replication.protocol.wire.request_kinds import CURSOR
+from everwrite.server.requests.rpc.rpc import Quorum, Request, Threshold, call_peers
 
 if TYPE_CHECKING:
     from everwrite.server.requests.rpc.remote import Remote
-    from everwrite.server.requests.rpc.rpc import Outcome
 
 __all__ = ["Scan", "ScanCursors"]
 
@@ -33,6 +32,9 @@ class Scan(msgspec.Struct, array_like=True, frozen=True):
     nodes: Annotated[tuple[tuple[str, bytes], ...], msgspec.Meta(min_length=1)]
     cursor: bytes = b"0"
     refused: tuple[str, ...] = ()  # the node of each failed attempt since the last page
+
+
+_SCAN: Final = msgspec.msgpack.Decoder(Scan)
 
 
 class ScanCursors:
@@ -53,24 +55,13 @@ class ScanCursors:
         """Issue a cursor for `scan`, which the client has reached from the cursor `previous`."""
         return self._table.add(msgspec.msgpack.encode(scan), previous)
 
-    def find(self, cursor: int, seconds: float, done: Callable[[Scan | None], object]) -> None:
-        """Call `done` once with the scan of `cursor`; with None if no node that answers within `seconds` knows it."""
-        if (scan := self._find_here(cursor)) is not None or cursor >> CURSOR_BITS or not (nodes := self._others()):
-            done(scan)
-            return
-        pending = len(nodes)
-
-        def answered(outcome: Outcome) -> None:
-            nonlocal pending
-            pending, found = pending - 1, None
-            with suppress(msgspec.DecodeError):
-                found = msgspec.msgpack.decode(outcome.data or b"", type=Scan)
-            if pending == 0 or (pending > 0 and found is not None):
-                pending = 0
-                done(found)
-
-        for node in nodes:
-            self._remote.call(node, CURSOR, msgspec.msgpack.encode(cursor), seconds, answered)
+    async def find(self, cursor: int, seconds: float) -> Scan | None:
+        """The scan of `cursor`; None if no node that answers within `seconds` knows it."""
+        if (scan := self._find_here(cursor)) is not None or cursor >> CURSOR_BITS:
+            return scan
+        # The nil of a node that does not know it fails to decode.
+        request = Request(self._remote.ask, CURSOR, msgspec.msgpack.encode(cursor), _SCAN.decode, seconds)
+        return (await call_peers(request, Quorum(lambda: [Threshold(self._others(), 1)]))).first
 
     def serve(self, payload: bytes) -> bytes:
         """Answer a CURSOR request with the scan, or nil. Raises `ProtocolError` for a malformed request."""
@@ -84,4 +75,4 @@ class ScanCursors:
         if cursor >> CURSOR_BITS:
             return None
         state = self._table.find(cursor)
-        return self._of_store(cursor) if state is None else msgspec.msgpack.decode(state, type=Scan)
+        return self._of_store(cursor) if state is None else _SCAN.decode(state)

@@ -21,6 +21,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.common.util.fair_shares import FairLimiter, host_of
+from everwrite.server.replication.protocol.wire.request_flags import FLUSHING
 from everwrite.server.requests.rpc.remote import request_in
 from everwrite.util.resources import default_bytes
 
@@ -71,10 +72,9 @@ class Sweeps:
         self.after_flush: list[Callable[[Client, list[int]], Awaitable[None]]] = []
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
         self.scope, self.partition_of = scope, partition_of
-        self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[bytes]], bytes]](
-            math.inf
-        )
-        self._turns = FairLimiter(SWEEPS_MAX)
+        self._send, self._receive = trio.open_memory_channel[tuple[Callable[[], Awaitable[None]], bytes]](math.inf)
+        # A flush must not queue behind listings, which can wait for a whole resync.
+        self._listings, self._flushes = FairLimiter(SWEEPS_MAX), FairLimiter(SWEEPS_MAX)
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "keys": self._begin_keys,
             "flushdb": self._begin_flush,
@@ -84,13 +84,17 @@ class Sweeps:
     async def run(self) -> None:
         """Run sweeps until cancelled."""
         async with trio.open_nursery() as nursery:
-            async for client, sweep, caller in self._receive:
-                call_for(caller, nursery.start_soon, self._work, client, sweep)
+            async for work, caller in self._receive:
+                call_for(caller, nursery.start_soon, work)
 
-    async def _work(self, client: Client, sweep: Callable[[], Awaitable[bytes]]) -> None:
+    def _begin(self, client: Client, turns: FairLimiter, sweep: Callable[[], Awaitable[bytes]]) -> object:
+        self._send.send_nowait((partial(self._work, client, turns, sweep), CALLER.get()))
+        return LATER
+
+    async def _work(self, client: Client, turns: FairLimiter, sweep: Callable[[], Awaitable[bytes]]) -> None:
         client_id = client.id
         try:
-            async with self._turns.turn(host_of(client.address)):
+            async with turns.turn(host_of(client.address)):
                 reply = await sweep()
         except CommandError as error:
             reply = encode(error.reply)
@@ -102,8 +106,7 @@ class Sweeps:
         return _Scope(client, client.database, level, self.scope(client))
 
     def _begin_keys(self, client: Client, args: list[bytes]) -> object:
-        self._send.send_nowait((client, partial(self._keys, self._scope(client), args[1]), CALLER.get()))
-        return LATER
+        return self._begin(client, self._listings, partial(self._keys, self._scope(client), args[1]))
 
     def _begin_flush(self, client: Client, args: list[bytes]) -> object:
         if [word(arg) for arg in args[1:]] not in ([], ["async"], ["sync"]):
@@ -111,8 +114,7 @@ class Sweeps:
         scopes = [self._scope(client)]
         if has_flag(args, "all_databases"):
             scopes = [scopes[0]._replace(database=database) for database in self._frontend.databases]
-        self._send.send_nowait((client, partial(self._flush, scopes), CALLER.get()))
-        return LATER
+        return self._begin(client, self._flushes, partial(self._flush, scopes))
 
     async def _keys(self, scope: _Scope, pattern: bytes) -> bytes:
         # A scan may return a key twice.
@@ -128,7 +130,7 @@ class Sweeps:
             if size > LISTED_BYTES_MAX or scope.client.closed:
                 raise CommandError("ERR the reply is too large: ask for less at a time")
 
-        await self._sweep(scope, pattern, collect)
+        await self._sweep(scope, pattern, collect, 0)
         return b"".join([b"*%d\r\n" % len(seen), *pieces])
 
     async def _flush(self, scopes: list[_Scope]) -> bytes:
@@ -141,7 +143,7 @@ class Sweeps:
 
         try:
             for scope in scopes:
-                await self._sweep(scope, b"*", partial(delete, scope))
+                await self._sweep(scope, b"*", partial(delete, scope), FLUSHING)
             for after in self.after_flush:
                 await after(scopes[0].client, [each.database for each in scopes])
         except CommandError as error:
@@ -171,13 +173,15 @@ class Sweeps:
         scope.client.wrote_at |= 1
         return reply
 
-    async def _sweep(self, scope: _Scope, pattern: bytes, take: Callable[[list[bytes], int], Awaitable[None]]) -> None:
+    async def _sweep(
+        self, scope: _Scope, pattern: bytes, take: Callable[[list[bytes], int], Awaitable[None]], flags: int
+    ) -> None:
         """Scan a database, and await `take(keys, failed attempts)` for each page with keys. Raises `CommandError`."""
         cursor, failures = b"0", 0
         while True:
             try:
                 command = [b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"%d" % PAGE_KEYS]
-                cursor, keys = decode(_checked(await self._run_anywhere(scope, command)))
+                cursor, keys = decode(_checked(await self._run_anywhere(scope, command, flags)))
                 if scope.partitions is not None:
                     stored = partial(self._frontend.key_map.stored, scope.database)
                     keys = [key for key in keys if self.partition_of(stored(key)) in scope.partitions]
@@ -191,7 +195,7 @@ class Sweeps:
                     raise
                 await trio.sleep(self._timeout_seconds / 4)
 
-    async def _run_anywhere(self, scope: _Scope, command: list[bytes]) -> bytes:
+    async def _run_anywhere(self, scope: _Scope, command: list[bytes], flags: int = 0) -> bytes:
         over = trio.Event()
         replies: list[bytes] = []
 
@@ -200,8 +204,8 @@ class Sweeps:
             replies.append(reply)
             over.set()
 
-        text, flags = request_in(self._frontend.key_map.view(scope.database), command)
-        self._remote.run_commands(text, scope.level, 2, self._timeout_seconds, done, flags=flags)
+        text, context = request_in(self._frontend.key_map.view(scope.database), command)
+        self._remote.run_commands(text, scope.level, 2, self._timeout_seconds, done, flags=flags | context)
         self._frontend.wake_up()
         await over.wait()
         return replies[0]

@@ -9,6 +9,7 @@ Every node polls the other region for that token, so a new leader covers what it
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -34,6 +35,8 @@ __all__ = ["WholeReads"]
 # Longer than a neighbour's health report of its resync takes to arrive.
 REVIEW_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 0.5
+# One poll may time out behind the batches of a resync.
+SILENT_SECONDS: Final = 3.0
 # Of a request's time. The region stays available if the other one stops answering.
 WAITED_PART: Final = 0.5
 # Giving up affects all commands, so one that is about to time out must not cause that.
@@ -61,7 +64,13 @@ class WholeReads:
         self._waived: dict[int, int] = {}  # no node has supplied these since the last review
         self._joined = trio.Event()  # states were joined ahead of their log since the last review
         self._resyncing = False  # a resync has brought states since the last poll
-        self._polled = False  # `_ahead` has been polled since the checks began
+        self._polled = False  # the last poll has reached the source of a partial copy
+        self._silent_since = math.inf  # the start of the first of the latest polls that no source has answered
+
+    @property
+    def is_supplied(self) -> bool:
+        """Whether the source of a partial copy answers, so that a wait for its transactions will end."""
+        return trio.current_time() < self._silent_since + SILENT_SECONDS
 
     def is_checking(self) -> bool:
         """Whether keys may be ahead of their logs."""
@@ -70,7 +79,8 @@ class WholeReads:
     def begin(self, positions: Mapping[int, int] | None) -> None:
         """States with these transactions (None: of a resync) are being joined. No command may run before this call."""
         self._settlers[:], self._ahead = [self.settle], merge(self._ahead, positions or {})
-        self._resyncing |= positions is None
+        if positions is None:
+            self._resyncing, self._silent_since = True, math.inf
         self._joined.set()
         self._tell_frontend()
 
@@ -93,22 +103,36 @@ class WholeReads:
         with trio.move_on_after(seconds):
             while lacking := self._lacking(self._ahead):
                 await self._arrivals.reach_writes(lacking)
-        return not self._lacking(self._ahead)
+            if self._awaits_poll:
+                await trio.sleep_forever()
+        return not (self._lacking(self._ahead) or self._awaits_poll)
+
+    @property
+    def _awaits_poll(self) -> bool:
+        """Whether a resync has begun whose transactions are still unknown."""
+        return self._resyncing and not self._polled
 
     async def _poll(self) -> None:
-        regions, resyncing = self._partial_copies(), self._resyncing
+        regions, resyncing, began = self._partial_copies(), self._resyncing, trio.current_time()
+        sources: list[dict[int, int]] = []
         if regions or resyncing or self._lacking(self._ahead):
             replies = await self._sessions.fetches.poll_regions(2 * POLL_SECONDS)
             # The first report of a resync may still be on its way.
-            sources = (each for region, each in replies if region in regions or (resyncing and not regions))
-            wanted = self._sessions.merged(*(each.applied for each in sources))
+            heard = [each.applied for region, each in replies if region in regions or not regions]
+            sources = heard if regions or resyncing else []
+            wanted = self._sessions.merged(*sources)
             for _, reply in replies:
                 self._note_plain(reply)
                 wanted |= {origin: at for origin, at in reply.last_transactions.items() if origin in wanted}
-            offered = merge(*(each.applied for _, each in replies))
-            self._ahead = merge(wanted, {o: at for o, at in self._ahead.items() if at <= offered.get(o, 0)})
-            self._shown, self._polled = merge(self._shown, wanted), True
-            self._resyncing &= not resyncing
+            self._silent_since = math.inf if heard else min(self._silent_since, began)
+            if heard or not self.is_supplied:
+                offered = merge(*(each.applied for _, each in replies))
+                self._ahead = {origin: at for origin, at in self._ahead.items() if at <= offered.get(origin, 0)}
+                self._resyncing &= not resyncing
+            self._ahead, self._shown = merge(self._ahead, wanted), merge(self._shown, wanted)
+        else:
+            self._silent_since = math.inf
+        self._polled = bool(sources)
         self._tell_frontend()
 
     async def settle(self, keys: Sequence[bytes], deadline: float) -> None:
@@ -143,7 +167,7 @@ class WholeReads:
         return {origin: at for origin, at in missing.items() if at > known.get(origin, 0)}
 
     def _tell_frontend(self) -> None:
-        any_ahead = (self._resyncing and not self._polled) or bool(self._lacking(self._ahead))
+        any_ahead = self._awaits_poll or (self.is_supplied and bool(self._lacking(self._ahead)))
         self._frontend.client_control.set_partial(self.is_checking(), bool(self._lacking(self._shown)), any_ahead)
 
     async def _obtain(self, keys: Sequence[bytes], positions: dict[int, int], until: float) -> dict[int, int] | None:

@@ -11,9 +11,10 @@ from everwrite.server.requests.connections.client import Client
 from everwrite.server.requests.scatter.fresh_listings import FreshListings
 from everwrite.server.requests.scatter.key_counts import KeyCounts
 from everwrite.server.requests.scatter.key_pages import KeyPages
+from everwrite.server.requests.scatter.listings import Listings
 from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
-from everwrite.server.requests.scatter.scatter import Scatter
 from everwrite.server.requests.scatter.sweeps import Sweeps
+from everwrite.server.requests.scatter.waits import Waits
 from everwrite.server.requests.sessions.whole_reads import WholeReads
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
@@ -61,8 +62,7 @@ class Scattering:
             arrivals=arrivals,
             applied=lambda: store.applied,
             quorum_positions=partial(multi_node.watermarks.positions, config.region),
-            is_checking=whole_reads.is_checking,
-            settle_all=whole_reads.settle_all,
+            whole_reads=whole_reads,
             stand_ins=stand_ins,
         )
         counts = KeyCounts(membership, fresh, arrivals, remote.ask, core.replicator.filling.is_settled)
@@ -74,20 +74,19 @@ class Scattering:
 
         cursors = ScanCursors(remote, core.other_nodes, scan_of_store)
         remote.instant_servers[CURSOR] = cursors.serve
-        self.scatter = Scatter(
+        self.key_commands = Listings(
+            frontend, coordination, remote, fresh,
+            cursors=cursors, counts=counts, scope=scope, timeout_seconds=timeout_seconds,
+        )  # fmt: skip
+        self.waits = Waits(
             frontend,
             coordination,
             remote,
-            fresh,
-            cursors,
-            timeout_seconds=timeout_seconds,
             wait=lambda regions, seconds, done: messaging.wait_for_regions(
                 store.last_timestamp, regions, seconds, done, lambda: False
             ),
             wait_orphaned=multi_node.orphan_waits,
             wait_away=routing.forwarder.count_acks,
-            counts=counts,
-            scope=scope,
         )
         self.key_pages = KeyPages(fresh, timeout_seconds)
         self.sweeps = Sweeps(frontend, remote, timeout_seconds, scope=scope, partition_of=coordination.partition_of)

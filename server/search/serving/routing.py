@@ -121,7 +121,10 @@ class Router:
         for attempt in range(GATHER_ATTEMPTS):
             if attempt:
                 await trio.sleep(GATHER_RETRY_SECONDS)
-            replies = await host.listings.gather(request, seconds, at_leaders=at_leaders, database=database)
+            replies = await host.listings.gather(
+                request, seconds, at_leaders=at_leaders, database=database,
+                is_patient=lambda: context.seconds == host.timeout_seconds and not client.closed,
+            )  # fmt: skip
             merge = partial(self._merge, client, command, context, replies, pages)
             if (reply := await self._scheduler.result(merge, seconds)) is not _DISAGREED:
                 break

@@ -18,7 +18,8 @@ from everwrite.server.services.admin.host import DEFERRED, UNRESOLVED
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.deferred.intake import Intake
-    from everwrite.server.requests.scatter.scatter import Scatter
+    from everwrite.server.requests.scatter.listings import Listings
+    from everwrite.server.requests.scatter.waits import Waits
     from everwrite.server.services.admin.host import Handlers, Host
     from everwrite.server.services.conflicts.resolvers import Resolvers
 
@@ -37,8 +38,9 @@ WITHIN_MS_MAX = 3_600_000
 class ReplicationCommands:
     """The commands about a connection's consistency and about replicated state, and those that the reactor defers."""
 
-    def __init__(self, host: Host, intake: Intake, scatter: Scatter, resolvers: Resolvers) -> None:
-        self.host, self._intake, self._scatter, self._resolvers = host, intake, scatter, resolvers
+    def __init__(self, host: Host, intake: Intake, listings: Listings, waits: Waits, resolvers: Resolvers) -> None:
+        self.host, self._intake, self._resolvers = host, intake, resolvers
+        self._listings, self._waits = listings, waits
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
@@ -57,7 +59,7 @@ class ReplicationCommands:
         }
 
     def _defer(self, client: Client, args: list[bytes]) -> None:
-        (self._intake if (row := row_of(args)) and row.keyed else self._scatter)(client, args)
+        (self._intake if (row := row_of(args)) and row.keyed else self._listings)(client, args)
 
     def _wait_for_disk(self, client: Client, args: list[bytes]) -> object:
         local = integer(args[1])
@@ -84,7 +86,7 @@ class ReplicationCommands:
         client.limit_seconds = 0.0
         frontend, number = self.host.frontend, client.id
         if client.wrote_at or client.wrote_away:
-            self._scatter(client, [name, b"%d" % max(regions, 0), b"%d" % max(1, round(seconds * 1000))])
+            self._waits(client, [name, b"%d" % max(regions, 0), b"%d" % max(1, round(seconds * 1000))])
             return LATER
         self.host.wait_for_regions(
             client.last_write_timestamp,

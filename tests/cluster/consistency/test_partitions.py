@@ -48,6 +48,10 @@ def test_a_subscriber_reads_the_write_before_a_message(cluster):
     assert partitions.reads_after_messages(cluster, "r1") == {b"new"}
 
 
+def test_an_alias_names_no_unbuilt_index(cluster):
+    assert partitions.counts_around_an_alias_move(cluster, "r1") == {len(partitions.PAGES)}
+
+
 def test_commands_see_whole_transactions_in_a_resync(cluster):
     assert partitions.totals_in_a_resync(cluster, "r1") == {200}
     assert any("resync" in node.background.output() for node in cluster.nodes)
@@ -85,6 +89,36 @@ def test_listings_and_searches_run_in_the_other_region_during_a_resync(cluster):
                 found.extend(more)
             assert len(found) == marks
     there("FT.DROPINDEX", "marks")
+
+
+def test_listings_wait_and_a_flush_goes_on_in_a_resync_for_which_no_region_can_stand_in(cluster):
+    there, marks = partial(cluster.command, "r1", partitions.DATABASE), 2 * len(partitions.MARKS)
+    listings = {
+        ("KEYS", "?:mark:*"): len,
+        ("SCAN", 0, "MATCH", "?:mark:*", "COUNT", 1000): lambda reply: len(reply[1]),
+        ("FT.SEARCH", "marks", "*", "LIMIT", 0, 0): lambda reply: reply[0],
+        ("EVAL_RO", "return #redis.call('KEYS', '?:mark:*')", 0): int,
+    }
+
+    def count(node, words):
+        with Connection(node, partitions.DATABASE) as connection:
+            return listings[words](connection.call(*words))
+
+    nodes = cluster.up("r1")
+    cluster.must("config", "set", "buckets.kept:.regions=r1", at=FIRST_REGION)
+    there("FT.CREATE", "marks", "PREFIX", 2, "a:mark:", "z:mark:", "SCHEMA", "n", "NUMERIC")
+    with Connection(cluster.first_up("r1"), partitions.DATABASE - 1) as flushed, ThreadPoolExecutor(12) as pool:
+        flushed.call("MSET", *(word for number in range(10_001) for word in (number, 1)))  # too many for one step
+        # It takes longer than the timeouts of all these commands.
+        with partitions.resync_of_transfers(cluster, "r1", 50_000):
+            until(lambda: all(map(is_midway, cluster.up("r1"))), "the resync has begun")
+            counts = {(node.name, words[0]): pool.submit(count, node, words) for node in nodes for words in listings}
+            assert flushed.call("FLUSHDB") == b"OK"
+            assert all(map(is_midway, cluster.up("r1")))
+            assert {name: each.result() for name, each in counts.items()} == dict.fromkeys(counts, marks)
+        assert flushed.call("DBSIZE") == 0
+    there("FT.DROPINDEX", "marks")
+    cluster.must("config", "set", f"buckets.kept:.regions={FIRST_REGION},r1", at=FIRST_REGION)
 
 
 @pytest.mark.parametrize("cluster", [3], indirect=True)

@@ -24,6 +24,8 @@ BOUNDED: Final = 256
 PACED: Final = 512
 # Never sent. The link that the batch came on has a backlog.
 CONGESTED: Final = 1024
+# Never sent. The scan is that of a flush, which need not see whole transactions.
+FLUSHING: Final = 4096
 # The bit 8192 is FLAG_UNORDERED, which only the reactor reads; see routing/levels.pxd.
 
 # The target would run a write outside its tenure, so the sender must not ask for recorded replies.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from dataclasses import dataclass
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -13,12 +14,13 @@ import trio.testing
 
 from everwrite.errors import ProtocolError, Unavailable
 from everwrite.server.replication.protocol.effects import LeadersChanged
+from everwrite.server.replication.protocol.wire.request_flags import FLUSHING
 from everwrite.server.replication.replicator.network.watchdog import Watchdog
 from everwrite.server.requests.rpc.rpc import Outcome
-from everwrite.server.requests.scatter.fresh_listings import CATCH_UP_SECONDS, NO_LEADER, FreshListings
+from everwrite.server.requests.scatter.fresh_listings import CATCH_UP_SECONDS, NO_LEADER, PARTIAL, FreshListings
 from everwrite.server.requests.scatter.listings import Listings
 from tests.support.doubles.leased import ALL, PARTITIONS, Leased
-from tests.support.doubles.leveled import silent
+from tests.support.doubles.leveled import Leveled, silent
 from tests.support.serving import request, ticking
 
 
@@ -47,10 +49,11 @@ def test_only_a_leader_that_has_caught_up_starts_a_listing_by_itself(tmp_path) -
         assert all(hands_up())
         node.follow(1)
         assert all(hands_up())
-        assert ask("SCAN", cursor).endswith(b"\r\nb\r\n")
+        assert ask("SCAN", cursor) == b":7\r\n"  # it has to wait for the commit of what it shows
         assert ask("SCAN", 5) == b":7\r\n"  # it may be a cursor of a scan at the leader
         ask("EW.CONSISTENCY", "ONE")
         assert not any(hands_up())
+        assert ask("SCAN", cursor).endswith(b"\r\nb\r\n")
 
 
 def test_a_flush_at_a_leader_that_is_catching_up_runs_in_steps(tmp_path) -> None:
@@ -130,7 +133,22 @@ EXPIRED = LeadersChanged(True, ALL, ALL, ALL, until=0.0)
 VOID = {1: 7}
 
 
-def fresh_listings(shown, positions=None, lag=0.0) -> FreshListings:
+@dataclass
+class Resync:
+    """The `WholeReads` of a node that has all transactions from `ends_at` on."""
+
+    ends_at: float
+    is_supplied: bool = True
+
+    def is_checking(self):
+        return self.ends_at > 0
+
+    async def settle_all(self, seconds):
+        await trio.sleep_until(min(self.ends_at, trio.current_time() + seconds))
+        return trio.current_time() >= self.ends_at
+
+
+def fresh_listings(shown, positions=None, lag=0.0, resync=None) -> FreshListings:
     async def run_here(*_, **__):
         return "here"
 
@@ -160,9 +178,8 @@ def fresh_listings(shown, positions=None, lag=0.0) -> FreshListings:
         missed=SimpleNamespace(incomplete=int),
         arrivals=SimpleNamespace(reach=reach, reach_writes=reach),
         quorum_positions=quorum_positions,
-        is_checking=bool,
-        settle_all=AsyncMock(return_value=True),
-        stand_ins=lambda _database: ["far/a"],
+        whole_reads=resync or Resync(0.0),
+        stand_ins=lambda _database: [] if resync else ["far/a"],
     )
 
 
@@ -172,6 +189,24 @@ async def test_a_follower_lists_for_another_region_unless_it_lacks_that_ones_wri
     assert await fresh_listings(FOLLOWER, {1: 5}, 0.1).serve(request, 2.0) == "here"
     with pytest.raises(Unavailable):
         await fresh_listings(FOLLOWER, {1: 5}, 60.0).serve(request, 2.0)
+
+
+def list_at(fresh, *args, flags=0, limit_seconds=0.0):
+    """The reply to a client of a node that holds every key, and its time."""
+    replies = []
+    frontend = SimpleNamespace(
+        reply=lambda _, data: replies.append((data, trio.current_time())), quorums=SimpleNamespace(sharded=False),
+        level_of_keys=lambda _: 2, counts_by_scan=bool, has_cursor=bool,
+    )  # fmt: skip
+    listings = Listings(
+        frontend, fresh._coordination, None, fresh, cursors=None, counts=None, scope=lambda _: None, timeout_seconds=2.0
+    )
+    listings._count = listings._scan = AsyncMock(return_value="at the leader")
+    client = SimpleNamespace(
+        id=1, protocol=2, database=0, level=0, closed=False, flags=flags, take_patience=lambda its: limit_seconds or its
+    )
+    trio.run(listings._answer, client, list(args), clock=trio.testing.MockClock(autojump_threshold=0))
+    return replies
 
 
 @pytest.mark.parametrize(
@@ -187,28 +222,36 @@ async def test_a_follower_lists_for_another_region_unless_it_lacks_that_ones_wri
     ],
 )
 def test_a_node_lists_its_own_keys_only_once_it_has_caught_up(shown, positions, lag, expected) -> None:
-    replies = []
+    assert list_at(fresh_listings(shown, positions, lag), b"DBSIZE") == [expected]
 
-    def reply(_, data):
-        replies.append((data, trio.current_time()))
 
-    async def main():
-        listings = Listings(
-            fresh_listings(shown, positions, lag),
-            reply,
-            counts=None,
-            sharded=lambda: False,
-            scope=lambda _client: None,
-            at_leaders=lambda client, _: reply(client, "at the leader"),
-            relayed=None,
-            timeout_seconds=2.0,
-        )
-        listings(SimpleNamespace(id=1, protocol=2, database=0, closed=False, take_patience=float), [b"DBSIZE"])
-        with trio.move_on_after(100):
-            await listings.run()
+@pytest.mark.parametrize(("positions", "reply"), [({1: 5}, "here"), (VOID, "at the leader")])
+def test_a_later_page_needs_no_catching_up_but_shows_only_committed_writes(positions, reply) -> None:
+    assert list_at(fresh_listings(FOLLOWER, positions, 60.0), b"SCAN", b"7") == [(reply, 0.0)]
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert replies == [expected]
+
+@pytest.mark.parametrize(
+    ("resync", "options", "reply", "at"),
+    [
+        (Resync(60.0), {}, "here", 60),
+        (Resync(60.0), {"limit_seconds": 5.0}, PARTIAL, 5),
+        (Resync(60.0), {"flags": FLUSHING}, "here", 0),
+        (Resync(60.0, is_supplied=False), {}, "here", 0),
+    ],
+    ids=["patient", "deadline", "flush", "silent region"],
+)
+def test_a_listing_without_a_stand_in_waits_for_the_resync(resync, options, reply, at) -> None:
+    fresh = fresh_listings(FOLLOWER, {1: 5}, resync=resync)
+    assert list_at(fresh, b"SCAN", b"0", **options) == [(reply, pytest.approx(at, abs=0.3))]
+
+
+def test_an_enclosed_flush_does_not_wait_for_a_resync(tmp_path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node, host.store[b"a"] = Leveled(host), b"1"
+        host.frontend.client_control.set_partial(True, False, True)
+        peer.send(request("EVAL", "return redis.call('FLUSHDB')", 0))
+        node.tick(lambda: not silent(peer))
+        assert (peer.reply(), host.store.key_count()) == (b"+OK\r\n", 0)
 
 
 def test_a_node_refuses_partitions_that_it_does_not_lead() -> None:

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.resp.cursors import CursorTable
@@ -17,24 +18,19 @@ STORE_CURSOR = 12345
 def nodes():
     """The cursors of `a`, `b` and `c`. `down` does not answer, and the store of `b` has one cursor."""
 
-    def call(node, _kind, payload, _seconds, done):
-        done(Outcome(found[node].serve(payload) if node in found else None))
+    async def ask(node, _kind, payload, _seconds):
+        return Outcome(found[node].serve(payload) if node in found else None)
 
     def cursors_of(name):
         others = [each for each in ("down", "a", "b", "c") if each != name]
-        return ScanCursors(
-            SimpleNamespace(call=call), lambda: others, ({STORE_CURSOR: SCAN} if name == "b" else {}).get
-        )
+        return ScanCursors(SimpleNamespace(ask=ask), lambda: others, ({STORE_CURSOR: SCAN} if name == "b" else {}).get)
 
     found = {name: cursors_of(name) for name in "abc"}
     return found
 
 
 def find(cursors, cursor):
-    results = []
-    cursors.find(cursor, 1.0, results.append)
-    [result] = results
-    return result
+    return trio.run(cursors.find, cursor, 1.0)
 
 
 def test_every_node_finds_a_cursor_as_often_as_it_is_asked(nodes):
@@ -47,12 +43,13 @@ def test_no_node_finds_a_cursor_that_was_never_issued(nodes, cursor):
     assert find(nodes["a"], cursor) is None
 
 
-@pytest.mark.slow
-def test_a_long_scan_through_several_nodes_does_not_evict_one_that_waits(nodes):
+@pytest.mark.soak
+@pytest.mark.trio
+async def test_a_long_scan_through_several_nodes_does_not_evict_one_that_waits(nodes):
     waiting, cursor = nodes["a"].add(SCAN, 0), nodes["b"].add(SCAN, 0)
     for name in "ab" * 10_000:
-        cursor = nodes[name].add(find(nodes[name], cursor), cursor)
-    assert find(nodes["c"], waiting) == SCAN
+        cursor = nodes[name].add(await nodes[name].find(cursor, 1.0), cursor)
+    assert await nodes["c"].find(waiting, 1.0) == SCAN
 
 
 def test_finished_scans_do_not_evict_one_that_waits():

@@ -5,21 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 import trio
+import trio.testing
 
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
-from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS, WAIT
-from everwrite.server.requests.connections.client import Client
-from everwrite.server.requests.quorum.coordinator import Coordination
-from everwrite.server.requests.reactor.frontend import Frontend
-from everwrite.server.requests.rpc.remote import Remote
+from everwrite.server.replication.protocol.wire.request_flags import FLUSHING
+from everwrite.server.replication.protocol.wire.request_kinds import LISTING, WAIT
 from everwrite.server.requests.rpc.rpc import Outcome
+from everwrite.server.requests.scatter.fresh_listings import PARTIAL, FreshListings
+from everwrite.server.requests.scatter.listings import ATTEMPTS_MAX, Listings
 from everwrite.server.requests.scatter.scan_cursors import ScanCursors
-from everwrite.server.requests.scatter.scatter import ATTEMPTS_MAX, Scatter
+from everwrite.server.requests.scatter.waits import Waits
 
 PARTITIONS = 16
 
@@ -33,20 +35,22 @@ class FakeClient:
     wrote_away: int = 0
     closed: bool = False
     database: int = 0
+    flags: int = 0
+    limit_seconds: float = 0.0
 
     def take_patience(self, usual: float) -> float:
-        return usual
+        return self.limit_seconds or usual
 
 
 @dataclass
 class Cluster:
-    """All that a scatter knows of: nodes `a` (this one), `b` and `c`, each with a share of the partitions."""
+    """All that a node knows of: nodes `a` (this one), `b` and `c`, each with a share of the partitions."""
 
     answers: dict[tuple[str, int], list[bytes | None]] = field(default_factory=dict)
     calls: list[tuple[str, int, bytes]] = field(default_factory=list)
     replies: list[bytes] = field(default_factory=list)
-    waiting: list[Callable[[], object]] = field(default_factory=list)
-    postpones: bool = False
+    needs_whole: set[bool] = field(default_factory=set)
+    quorums = SimpleNamespace(sharded=True)
     node: str = "a"
     partitions: int = PARTITIONS
     holds_all_keys: bool = False
@@ -74,9 +78,16 @@ class Cluster:
         self, node: str, kind: int, payload: bytes, seconds: float, done: Callable[[Outcome], Any], **_: int
     ) -> None:
         self.calls.append((node, kind, payload))
-        self.waiting.append(lambda: done(Outcome(self.answers[node, kind].pop(0))))
-        if not self.postpones:
-            self.waiting.pop()()
+        done(Outcome(self.answers[node, kind].pop(0)))
+
+    async def ask(self, node: str, kind: int, payload: bytes, seconds: float) -> Outcome:
+        _, partitions, command, *_, is_later_page, needs_whole = msgspec.msgpack.decode(payload)
+        self.calls.append(call := (node, kind, command))
+        self.needs_whole.add(needs_whole)
+        cursor, share = asked_of(call)
+        assert (partitions_in(partitions), is_later_page) == (share, cursor != b"0")
+        await trio.sleep(0.25)
+        return Outcome(self.answers[node, kind].pop(0))
 
     def counts_by_scan(self, database: int) -> bool:
         return False
@@ -94,28 +105,30 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-def scatter_of(cluster: Cluster, here: int = 2) -> Scatter:
-    def list_keys(node: str, words: list[bytes], seconds: float, done: Any, *, fresh: bytes | None, **_: int) -> None:
-        assert fresh == (words[words.index(b"PARTITIONS") + 1] if words[1] == b"0" else None)
-        cluster.call(node, COMMANDS, encode(words), seconds, done)
+def wait(cluster: Cluster, wrote_at: int) -> None:
+    waits = Waits(
+        cluster, cluster, cluster, wait_away=None,
+        wait=lambda regions, seconds, done: done(2), wait_orphaned=lambda node, regions, deadline, done, gone: done(1),
+    )  # fmt: skip
 
-    return Scatter(
-        cast(Frontend, cluster),
-        cast(Coordination, cluster),
-        cast(Remote, cluster),
-        cast(Any, SimpleNamespace(call=list_keys)),
-        ScanCursors(cast(Remote, cluster), list, lambda cursor: None),
-        timeout_seconds=2.0,
-        wait=lambda regions, seconds, done: done(here),
-        wait_orphaned=lambda node, regions, deadline, done, gone: done(1),
-    )
-
-
-def run(scatter: Scatter, *args: bytes, **client: int) -> None:
     async def main() -> None:
-        scatter(cast(Client, FakeClient(**client)), list(args))
+        waits(FakeClient(wrote_at=wrote_at), [b"wait", b"1", b"100"])
 
     trio.run(main)
+
+
+def listings_of(cluster: Cluster) -> Listings:
+    unused = dict.fromkeys(("missed", "arrivals", "applied", "quorum_positions", "whole_reads", "stand_ins"))
+    return Listings(
+        cluster, cluster, cluster, FreshListings(None, cluster, cluster, **unused),
+        cursors=ScanCursors(cluster, list, lambda cursor: None),
+        counts=SimpleNamespace(total=AsyncMock(return_value=None)), scope=lambda _client: None, timeout_seconds=2.0,
+    )  # fmt: skip
+
+
+def run(listings: Listings, *args: bytes, **client: float) -> None:
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    trio.run(listings._answer, FakeClient(**client), list(args), clock=clock)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +145,7 @@ def test_a_wait_counts_what_every_node_with_writes_of_the_client_says(
     cluster: Cluster, there: list[bytes | None], wrote_at: int, asked: list[str], reply: bytes
 ) -> None:
     cluster.answers = {(node, WAIT): list(there) for node in asked}
-    run(scatter_of(cluster), b"wait", b"1", b"100", wrote_at=wrote_at)
+    wait(cluster, wrote_at)
     assert [node for node, _, _ in cluster.calls] == asked
     assert cluster.replies == [reply]
 
@@ -142,7 +155,7 @@ def test_a_wait_counts_for_a_lost_leader_where_every_node_holds_every_key(
     cluster: Cluster, living: str, asked: list[str]
 ) -> None:
     cluster.holds_all_keys, cluster.living, cluster.answers = True, living, {("c", WAIT): [None]}
-    run(scatter_of(cluster), b"wait", b"1", b"100", wrote_at=0b100)
+    wait(cluster, 0b100)
     assert ([node for node, _, _ in cluster.calls], cluster.replies) == (asked, [b":1\r\n"])
 
 
@@ -166,10 +179,10 @@ def asked_of(call: tuple[str, int, bytes]) -> tuple[bytes, frozenset[int]]:
 
 
 def scan_all(cluster: Cluster) -> list[bytes]:
-    scatter = scatter_of(cluster)
+    listings = listings_of(cluster)
     cursor, found = b"0", []
     while True:
-        run(scatter, b"SCAN", cursor, b"COUNT", b"5")
+        run(listings, b"SCAN", cursor, b"COUNT", b"5")
         reply = cluster.replies[-1].split(b"\r\n")
         cursor, found = reply[2], found + reply[5::2]
         if cursor == b"0":
@@ -177,9 +190,9 @@ def scan_all(cluster: Cluster) -> list[bytes]:
 
 
 def test_dbsize_adds_the_nodes_up(cluster: Cluster) -> None:
-    cluster.answers = {(node, COMMANDS): [tallied(9, 10_000), tallied(0, 5)] for node in "abc"}
-    run(scatter_of(cluster), b"DBSIZE")
-    asked = [asked_of(call) for call in cluster.calls]
+    cluster.answers = {(node, LISTING): [tallied(9, 10_000), tallied(0, 5)] for node in "abc"}
+    run(listings_of(cluster), b"DBSIZE")
+    asked = [asked_of(call) for call in sorted(cluster.calls)]
     assert [cursor for cursor, _ in asked] == [b"0", b"9"] * 3
     assert sorted(partition for _, share in asked[::2] for partition in share) == list(range(PARTITIONS))
     assert cluster.replies == [b":30015\r\n"]
@@ -187,52 +200,65 @@ def test_dbsize_adds_the_nodes_up(cluster: Cluster) -> None:
 
 def test_dbsize_counts_again_what_has_moved_meanwhile(cluster: Cluster) -> None:
     cluster.answers = {
-        ("a", COMMANDS): [tallied(9, 100), unserved(3), tallied(0, 90)],
-        ("b", COMMANDS): [tallied(0, 10)],
-        ("c", COMMANDS): [tallied(0, 20), tallied(0, 7)],
+        ("a", LISTING): [tallied(9, 100), unserved(3)],
+        ("b", LISTING): [tallied(0, 10), tallied(0, 90)],
+        ("c", LISTING): [tallied(0, 20), tallied(0, 7)],
     }
-    run(scatter_of(cluster), b"DBSIZE")
-    # Partition 3 at c, the rest from the beginning at a: what a had found of 3 doesn't count.
-    asked = [(call[0], *asked_of(call)) for call in cluster.calls]
-    assert ("c", b"0", {3}) in asked
-    assert ("a", b"0", asked[0][2] - {3}) in asked
+    run(listings_of(cluster), b"DBSIZE")
+    # What a had found does not count.
+    assert sorted(each for call in cluster.calls[-2:] for each in asked_of(call)[1]) == list(range(0, PARTITIONS, 3))
     assert cluster.replies == [b":127\r\n"]
 
 
 def test_dbsize_counts_at_others_what_a_lost_node_would_have(cluster: Cluster) -> None:
     cluster.answers = {
-        ("a", COMMANDS): [tallied(0, 1), tallied(0, 2)],
-        ("b", COMMANDS): [tallied(9, 1000), None],
-        ("c", COMMANDS): [tallied(0, 4), tallied(0, 8)],
+        ("a", LISTING): [tallied(0, 1), tallied(0, 2)],
+        ("b", LISTING): [tallied(9, 1000), None],
+        ("c", LISTING): [tallied(0, 4), tallied(0, 8)],
     }
-    run(scatter_of(cluster), b"DBSIZE")
+    run(listings_of(cluster), b"DBSIZE")
     assert cluster.replies == [b":15\r\n"]
-    cluster.answers = {(node, COMMANDS): [None] * 200 for node in "abc"}
-    run(scatter_of(cluster), b"DBSIZE")
+    cluster.answers = {(node, LISTING): [None] * 200 for node in "abc"}
+    run(listings_of(cluster), b"DBSIZE")
     assert cluster.replies[1].startswith(b"-UNAVAILABLE ")
 
 
-def test_few_counts_are_under_way_at_a_time_and_none_for_who_has_left(cluster: Cluster) -> None:
-    clients = [FakeClient(number) for number in range(8)]
-    scatter = scatter_of(cluster)
-    cluster.postpones = True
-    for client in clients:
-        scatter(cast(Client, client), [b"DBSIZE"])
-    assert len(cluster.waiting) == 3 * 4
-    clients[0].closed = clients[6].closed = True
-    cluster.answers = {(node, COMMANDS): [tallied(0, 1)] * 8 for node in "abc"}
-    while cluster.waiting:
-        cluster.waiting.pop(0)()
-    # Of the first one that was asked of is all that was asked; the seventh was never begun.
+@pytest.mark.trio
+async def test_few_counts_are_under_way_at_a_time_and_none_for_who_has_left(cluster, autojump_clock) -> None:
+    clients, listings = [FakeClient(number) for number in range(8)], listings_of(cluster)
+    cluster.answers = {(node, LISTING): [tallied(0, 1)] * 8 for node in "abc"}
+    with trio.move_on_after(10):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(listings.run)
+            for client in clients:
+                listings(client, [b"DBSIZE"])
+                await trio.sleep(0.01)
+            assert len(cluster.calls) == 3 * 4
+            clients[6].closed = True
     assert len(cluster.calls) == 3 * 7
-    assert cluster.replies.count(b":3\r\n") == 6
+    assert cluster.replies.count(b":3\r\n") == 7
+
+
+@pytest.mark.parametrize("args", [(b"DBSIZE",), (b"SCAN", b"0")])
+def test_a_listing_outwaits_a_resync_at_its_leader_unless_it_has_a_deadline(cluster, args) -> None:
+    for limit_seconds in 0.0, 5.0:
+        cluster.answers = {(node, LISTING): [*[PARTIAL] * 100, tallied(0, 1)] for node in "abc"}
+        run(listings_of(cluster), *args, limit_seconds=limit_seconds)
+    assert [reply == PARTIAL for reply in cluster.replies] == [False, True]
+    assert cluster.needs_whole == {True}
+
+
+def test_the_scan_of_a_flush_asks_for_no_whole_transactions(cluster) -> None:
+    cluster.answers = {("a", LISTING): [listed(0)]}
+    run(listings_of(cluster), b"SCAN", b"0", flags=FLUSHING)
+    assert cluster.needs_whole == {False}
 
 
 def test_a_scan_goes_from_node_to_node_and_on_without_one_that_is_lost(cluster: Cluster) -> None:
     cluster.answers = {
-        ("a", COMMANDS): [listed(0, b"a1"), listed(0, b"again")],
-        ("b", COMMANDS): [listed(9, b"b1"), None],
-        ("c", COMMANDS): [listed(0, b"c2", b"c1")],
+        ("a", LISTING): [listed(0, b"a1"), listed(0, b"again")],
+        ("b", LISTING): [listed(9, b"b1"), None],
+        ("c", LISTING): [listed(0, b"c2", b"c1")],
     }
     assert scan_all(cluster) == [b"a1", b"b1", b"c2", b"c1", b"again"]
     asked = [(call[0], *asked_of(call)) for call in cluster.calls]
@@ -242,9 +268,9 @@ def test_a_scan_goes_from_node_to_node_and_on_without_one_that_is_lost(cluster: 
 
 def test_a_scan_lists_anew_elsewhere_what_has_moved_and_goes_on_with_the_rest(cluster: Cluster) -> None:
     cluster.answers = {
-        ("a", COMMANDS): [listed(9, b"a0"), unserved(3, 6), listed(0, b"a9")],
-        ("b", COMMANDS): [listed(0, b"b1", b"again3")],
-        ("c", COMMANDS): [listed(0, b"c2", b"again6")],
+        ("a", LISTING): [listed(9, b"a0"), unserved(3, 6), listed(0, b"a9")],
+        ("b", LISTING): [listed(0, b"b1", b"again3")],
+        ("c", LISTING): [listed(0, b"c2", b"again6")],
     }
     assert scan_all(cluster) == [b"a0", b"a9", b"b1", b"again3", b"c2", b"again6"]
     asked = [asked_of(call) for call in cluster.calls]
@@ -253,10 +279,10 @@ def test_a_scan_lists_anew_elsewhere_what_has_moved_and_goes_on_with_the_rest(cl
 
 
 def test_a_scan_asks_each_node_before_it_gives_up(cluster: Cluster) -> None:
-    cluster.answers = {(node, COMMANDS): [unserved(*range(PARTITIONS))] * 3 for node in "abc"}
-    scatter, cursor = scatter_of(cluster), b"0"
+    cluster.answers = {(node, LISTING): [unserved(*range(PARTITIONS))] * 3 for node in "abc"}
+    listings, cursor = listings_of(cluster), b"0"
     for _ in range(10):
-        run(scatter, b"SCAN", cursor)
+        run(listings, b"SCAN", cursor)
         if cluster.replies[-1].startswith(b"-"):
             break
         cursor = cluster.replies[-1].split(b"\r\n")[2]
@@ -266,16 +292,16 @@ def test_a_scan_asks_each_node_before_it_gives_up(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize(("cursor", "text"), [(b"5", b"-ERR unknown cursor"), (b"x", b"-ERR invalid cursor")])
 def test_cursors_of_nobody_are_refused(cluster: Cluster, cursor: bytes, text: bytes) -> None:
-    run(scatter_of(cluster), b"scan", cursor)
+    run(listings_of(cluster), b"scan", cursor)
     assert cluster.replies[0].startswith(text)
 
 
 def test_a_scan_gives_up_on_a_leader_that_keeps_refusing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "shares", lambda *_, **__: {"b": frozenset(range(PARTITIONS))})
-    cluster.answers = {("b", COMMANDS): [unserved(*range(PARTITIONS))] * ATTEMPTS_MAX}
-    scatter = scatter_of(cluster)
-    run(scatter, b"SCAN", b"0")
+    cluster.answers = {("b", LISTING): [unserved(*range(PARTITIONS))] * ATTEMPTS_MAX}
+    listings = listings_of(cluster)
+    run(listings, b"SCAN", b"0")
     while cluster.replies[-1].startswith(b"*"):
-        run(scatter, b"SCAN", cluster.replies[-1].split(b"\r\n")[2])
+        run(listings, b"SCAN", cluster.replies[-1].split(b"\r\n")[2])
     assert cluster.replies[-1].startswith(b"-UNAVAILABLE ")
     assert len(cluster.calls) == ATTEMPTS_MAX

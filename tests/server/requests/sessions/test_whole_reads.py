@@ -125,6 +125,28 @@ async def test_a_listing_waits_neither_for_plain_writes_nor_for_a_silent_region(
 
 
 @pytest.mark.trio
+@pytest.mark.parametrize("answered_seconds", [0, 2 * POLL_SECONDS])
+async def test_one_unanswered_poll_does_not_end_the_wait_of_a_listing(autojump_clock, answered_seconds):
+    async with resync() as node:
+        await trio.sleep(answered_seconds)
+        node.answers = False
+        assert not await node.reads.settle_all(3 * POLL_SECONDS)
+        assert node.reads.is_supplied
+
+
+@pytest.mark.trio
+async def test_an_enclosed_listing_waits_from_the_start_of_a_second_resync(autojump_clock):
+    async with resync() as node:
+        await trio.sleep(2 * POLL_SECONDS)
+        node.catch_up()
+        node.partial = []
+        await trio.sleep(4 * POLL_SECONDS)
+        assert node.mode == (True, False, False)
+        node.reads.begin(None)
+        assert node.mode == (True, False, True)
+
+
+@pytest.mark.trio
 async def test_a_resync_without_transactions_costs_one_fetch(autojump_clock):
     async with resync(atomic=False) as node:
         assert [await node.get(key) for key in (b"a", b"a", b"b")] == [b"new", b"new", None]
