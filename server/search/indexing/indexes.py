@@ -311,7 +311,7 @@ class Indexes:
         count, roots = self.store.user_changes, self._subscriptions.roots()
         limit = CHANGES_PER_STEP + min(max(count - self._lagged_at, 0), OVERTAKEN_CHANGES_MAX)
         taken = changes.take(roots, self.foreign_stores, int(limit) // self._subscriptions.fanout + 1)
-        self._lagged_at = count if changes.lags else math.inf
+        self._lagged_at = count if bool(changes.lags) else math.inf
         if taken is None:
             for entry in (*self.entries.values(), *self.dropped.values()):
                 if entry.indexer is not None:
