@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.server.requests.rpc.rpc import Outcome
+from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS
+from everwrite.server.requests.rpc.remote import request_of
 
 if TYPE_CHECKING:
     from everwrite.server.search.serving.host import SearchHost
@@ -55,12 +56,9 @@ class WarmUp:
             self._host.review_leases()
 
     async def _has_substitute(self) -> bool:
-        send, receive = trio.open_memory_channel[Outcome](1)
         for node in self._host.coordination.living_neighbours():
-            self._host.listings.call(node, [b"INFO", b"modules"], ASK_SECONDS, send.send_nowait, fresh=None)
+            outcome = await self._host.remote.ask(node, COMMANDS, request_of([b"INFO", b"modules"]), ASK_SECONDS)
             # A live node that does not answer is asked again.
-            if not (text := (await receive.receive()).data):
-                return True
-            if b"search_serving:1" in text:
+            if not outcome.data or b"search_serving:1" in outcome.data:
                 return True
         return False
