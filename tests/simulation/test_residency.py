@@ -213,8 +213,12 @@ def test_a_home_fails_over_without_the_excluded_regions(monkeypatch, allowed, vo
     five.configure(f"buckets.a:.regions={allowed}", "buckets.b:.regions=r0")
     with pytest.raises(ConfigError, match="no second region may store"):
         five.do(lambda regions: regions.mover.move(b"b:", "r0", automatic=True))
-    with pytest.raises(ConfigError, match="no region to fail over to"):
-        five.configure("buckets.a:.regions=r4")
+    # A home loses its voters with its second region, and regains them with it.
+    five.configure("buckets.a:.regions=r4")
+    five.wait(15.0)
+    assert five.nodes[4].path.regions.homes.table.newest(b"a:").voters == ()
+    five.configure(f"buckets.a:.regions={allowed}")
+    five.wait(15.0)
     assert five.ask(five.nodes[3], b"INCR", KEY) == 1
     five.wait(10.0)
     assert five.nodes[3].path.regions.homes.table.newest(b"a:").voters == tuple(f"r{each}" for each in voters)
@@ -236,7 +240,7 @@ def test_an_elected_home_waits_for_the_quorum_of_a_rule_within_its_prefix(monkey
         node.crash()
     five.wait(15.0)
     assert five.nodes[0].path.regions.homes.table.newest(b"a").region == "r0"
-    assert five.call(0, b"INCR %s" % KEY).startswith("UNAVAILABLE")
+    assert five.call(0, b"INCR %s" % KEY).startswith("LOADING")
     five.nodes[3].start()
     assert five.ask(five.nodes[0], b"INCR", KEY) == 2
 
