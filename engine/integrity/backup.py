@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import msgpack
 
@@ -232,15 +231,14 @@ def _write_backup(files: Files, frozen: FrozenStore, target: str, meter: _Meter)
 
 def checkpoint_position(manifest: manifests.Manifest) -> int:
     """The log position up to which the tables of `manifest` hold everything."""
-    position: int = msgpack.unpackb(manifest.checkpoint, strict_map_key=False)["position"] if manifest.checkpoint else 0
+    position: int = manifest.checkpoint_fields().get("position", 0)
     return position
 
 
 def assemble_store(files: Files, target: str, identity: Identity, manifest: manifests.Manifest) -> None:
     """Make a store of the directory `target`, which has the tables of `manifest`. It opens as a new origin."""
     position = clock = 0
-    if manifest.checkpoint:
-        checkpoint: dict[str, Any] = msgpack.unpackb(manifest.checkpoint, strict_map_key=False)
+    if checkpoint := manifest.checkpoint_fields():
         position, clock = checkpoint["position"], checkpoint["clock"]
         # A backup has no log: streams from it begin here.
         checkpoint["index"] = [[position, checkpoint["applied"]]]

@@ -346,8 +346,7 @@ class TableRepair:
         path = place(self._path, "tables", "manifest")
         found = self._live.manifest if self._live else manifests.load(self._files, path)
         self._manifest = found or manifests.Manifest()
-        stored = self._manifest.checkpoint
-        self._checkpoint: dict[str, Any] = msgpack.unpackb(stored, strict_map_key=False) if stored else {}
+        self._checkpoint = self._manifest.checkpoint_fields()
 
     def _rescue_deleted(self) -> None:
         if self._live is None:

@@ -6,7 +6,9 @@ in docs/internals/formats/manifest.md.
 
 import struct
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import msgpack
 
 from everwrite.errors import CorruptionError, newer_format
 from everwrite.fs.files import Files
@@ -117,6 +119,10 @@ class Manifest(NamedTuple):
     next_number: int = 1
     checkpoint: bytes = b""
     version: int = VERSION
+
+    def checkpoint_fields(self) -> dict[str, Any]:
+        """The checkpoint of a store, decoded; empty if it has none."""
+        return msgpack.unpackb(self.checkpoint, strict_map_key=False) if self.checkpoint else {}
 
 
 def _unsplit_record(table: TableInfo) -> bytes:

@@ -14,7 +14,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -76,14 +76,7 @@ class Salvaged:
 
     def to_dict(self) -> dict[str, Any]:
         """As JSON can hold it."""
-        return {
-            "path": self.path,
-            "keys": self.keys,
-            "complete": self.complete,
-            "uncertain": self.uncertain,
-            "uncertain_count": self.uncertain_count,
-            "lost": self.lost,
-        }
+        return {"complete": self.complete, **asdict(self)}
 
     def __str__(self) -> str:
         lines = [f"{self.path}: {plural(self.keys, 'key')} salvaged{', all there was' if self.complete else ''}"]
@@ -96,12 +89,19 @@ class Salvaged:
         return "\n".join(lines)
 
 
-def _locked(files: PosixFiles, path: Path) -> Any:
+@contextlib.contextmanager
+def _examined(path: Path) -> Iterator[_Patient]:
+    """The closed store in `path`, which stays locked meanwhile."""
     if not path.is_dir():
         raise ConfigError(f"{path}: no such directory")
     if not any((path / name).exists() for name in ("IDENTITY", "wal", "tables")):
         raise ConfigError(f"{path}: not a store: it has neither IDENTITY nor wal nor tables")
-    return files.lock(str(path / "LOCK"))
+    files = PosixFiles()
+    lock = files.lock(str(path / "LOCK"))
+    try:
+        yield _Patient(files, path)
+    finally:
+        lock.release()
 
 
 def diagnose(path: str | os.PathLike[str]) -> Report:
@@ -109,13 +109,8 @@ def diagnose(path: str | os.PathLike[str]) -> Report:
 
     Raises LockedError when it is open, ConfigError when it is no store, FormatError when a newer release wrote it.
     """
-    files = PosixFiles()
-    folder = Path(path)
-    lock = _locked(files, folder)
-    try:
-        return _Patient(files, folder).report
-    finally:
-        lock.release()
+    with _examined(Path(path)) as patient:
+        return patient.report
 
 
 class _Patient:
@@ -129,6 +124,7 @@ class _Patient:
         self.meter = Meter(files, self.report)
         self.identity = self._small("IDENTITY", decode_identity)
         self.manifest = self._small("tables/manifest", manifests.decode)
+        self.checkpoint = (self.manifest or manifests.Manifest()).checkpoint_fields()
         self.tables = self._tables()
         # Whether the engine opens it, torn tail or not.
         self.opens = False
@@ -216,17 +212,13 @@ class _Patient:
 
     def position(self) -> int:
         """Where in the log the tables end; 0 when that isn't known."""
-        if self.manifest is None or not self.manifest.checkpoint:
-            return 0
-        return int(msgpack.unpackb(self.manifest.checkpoint, strict_map_key=False)["position"])
+        return int(self.checkpoint.get("position", 0))
 
     def placement(self) -> tuple[PlacementRule, PlacementState]:
         """The placement rule and its state: from IDENTITY or, if that is lost, from the checkpoint."""
         if self.identity is not None:
             return PlacementRule.decode(self.identity.placement), self.identity.placement_state
-        checkpoint = self.manifest.checkpoint if self.manifest is not None else b""
-        values = msgpack.unpackb(checkpoint, strict_map_key=False) if checkpoint else {}
-        return PlacementRule.decode(values.get("placement", [b""])[0]), PlacementState.FINAL
+        return PlacementRule.decode(self.checkpoint.get("placement", [b""])[0]), PlacementState.FINAL
 
     def _try_to_open(self) -> None:
         """Open it as the engine would, on copies, and check what the entries say together."""
@@ -271,26 +263,21 @@ def salvage(path: str | os.PathLike[str], to: str | os.PathLike[str]) -> tuple[R
     Returns what is wrong with the old one, and what was saved. Raises as `diagnose`, and BackupError when `to` is there
     already.
     """
-    files = PosixFiles()
     folder, target = Path(path), Path(to)
     if target.exists():
         raise BackupError(f"{target}: already exists; name a new directory")
-    lock = _locked(files, folder)
-    try:
-        patient = _Patient(files, folder)
-        files.mkdir(target)
+    with _examined(folder) as patient:
+        patient.files.mkdir(target)
         scratch = target / "salvage.tmp"
         try:
             result = _Rescue(patient, scratch, target).result
-            copy_node_state(files, str(folder), str(target))
+            copy_node_state(patient.files, str(folder), str(target))
             return patient.report, result
         except BaseException:
             shutil.rmtree(target, ignore_errors=True)
             raise
         finally:
             shutil.rmtree(scratch, ignore_errors=True)
-    finally:
-        lock.release()
 
 
 class _Rescue:
@@ -330,7 +317,7 @@ class _Rescue:
         checkpoint = b""
         if held.checkpoint:
             # The log begins anew, with all frames that are left of the old one.
-            values: dict[str, Any] = msgpack.unpackb(held.checkpoint, strict_map_key=False)
+            values = held.checkpoint_fields()
             values.pop("placement", None)  # the scratch store's leaves are not used
             # What is absent may be lost: no horizon, which would say of it that it was deleted.
             values.pop("scoped_horizon", None)
@@ -400,10 +387,7 @@ class _Rescue:
 
     def _absences(self) -> Absences:
         """What the checkpoint and the log say of what the store lacks on purpose."""
-        unfilled = b""
-        if self.patient.manifest is not None and self.patient.manifest.checkpoint:
-            values = msgpack.unpackb(self.patient.manifest.checkpoint, strict_map_key=False)
-            unfilled = values.get("partitions", [b""])[0]
+        unfilled = self.patient.checkpoint.get("partitions", [b""])[0]
         absences = Absences(self.patient.position(), unfilled)
         for path, start, following in self._segments():
             for offset, payload in whole_frames(self._segment(path, start, following), start):
