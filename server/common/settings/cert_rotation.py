@@ -11,13 +11,13 @@ import datetime
 import logging
 import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import trio
 
-from everwrite.errors import ConfigError
 from everwrite.server.common.settings.certs import check_certs, client_context, server_context
-from everwrite.server.common.settings.file_changes import LOOK_SECONDS, Signature, signature_of
+from everwrite.server.common.settings.file_changes import LOOK_SECONDS, Reloader
 from everwrite.server.common.settings.node_config import NodeConfig
 
 __all__ = ["LOOK_SECONDS", "Rotation"]
@@ -36,9 +36,10 @@ class Rotation:
         self._use = use
         self._rotations = 0
         self._expires = check_certs(config)
-        self._used = self._signature()
-        self._refused: Signature | None = None
-        self._complained: Signature | None = None
+        self._files = Reloader(
+            (config.certs.ca, config.certs.cert, config.certs.key) if config.certs else (),
+            partial(logger.error, "certificates: the old ones stay in use: %s [event=certificates_refused]"),
+        )
         self._warned_at = float("-inf")
 
     def statistics(self) -> dict[str, int]:
@@ -56,33 +57,17 @@ class Rotation:
 
     async def look(self) -> None:
         """Use the files if they have changed and are good."""
-        signature = self._signature()
-        if signature == self._used:
-            self._refused = None
-            return
-        try:
-            server, client, expires = await trio.to_thread.run_sync(self._load)
-        except ConfigError as error:
-            # They are replaced one after the other: what doesn't belong together now may do so at the next look.
-            if signature == self._refused and signature != self._complained:
-                self._complained = signature
-                logger.error("certificates: the old ones stay in use: %s [event=certificates_refused]", error)
-            self._refused = signature
-            return
-        self._used, self._expires = signature, expires
-        self._rotations += 1
-        self._use(server, client)
-        logger.info("certificates: new ones are in use, valid until %s [event=certificates_rotated]", expires)
+        if loaded := await self._files.reload(self._load):
+            server, client, self._expires = loaded
+            self._rotations += 1
+            self._use(server, client)
+            logger.info("certificates: new ones are in use, valid until %s [event=certificates_rotated]", self._expires)
 
     def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, datetime.datetime]:
         certs, expires = self._config.certs, check_certs(self._config)
         assert certs is not None, "a node without certificates has none to rotate"
         assert expires is not None
         return server_context(certs), client_context(certs), expires
-
-    def _signature(self) -> Signature:
-        certs = self._config.certs
-        return signature_of((certs.ca, certs.cert, certs.key) if certs is not None else ())
 
     def _warn(self, expires: datetime.datetime) -> None:
         left = expires - datetime.datetime.now(datetime.UTC)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import trio
 
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.certs import expiry_of, load_context
-from everwrite.server.common.settings.file_changes import Signature, signature_of
+from everwrite.server.common.settings.file_changes import Reloader
 from everwrite.server.common.settings.node_config import Tls
 
 __all__ = ["ClientTls"]
@@ -37,11 +38,12 @@ class ClientTls:
         self._settings, self._close_handshakes = settings, close_handshakes
         self.requires_certificate = settings.ca is not None and settings.client_certificates != "optional"
         self.names_users = settings.client_user is not None
-        self._used = self._signature()
+        self._files = Reloader(
+            filter(None, (settings.cert, settings.key, settings.ca)),
+            partial(logger.error, "tls: the old files stay in use: %s [event=tls_refused]"),
+        )
         # Each gets a Redis client whose handshake is complete, and the `user_names` of its certificate.
         self.certificate_watchers: list[Callable[[Any, list[bytes]], object]] = []
-        self._refused: Signature | None = None
-        self._logged: Signature | None = None
         self._redis, self._http, self.expires = self._load()
 
     def redis_context(self) -> ssl.SSLContext:
@@ -69,20 +71,9 @@ class ClientTls:
 
     async def reload(self) -> None:
         """Use the files if they have changed and are valid. Open connections are not affected."""
-        signature = self._signature()
-        if signature == self._used:
-            return
-        try:
-            self._redis, self._http, self.expires = await trio.to_thread.run_sync(self._load)
-        except ConfigError as error:
-            # The certificate and its key are replaced one after the other, so only a second failure is reported.
-            if signature == self._refused and signature != self._logged:
-                self._logged = signature
-                logger.error("tls: the old files stay in use: %s [event=tls_refused]", error)
-            self._refused = signature
-            return
-        self._used = signature
-        logger.info("tls: %s was reloaded [event=tls_reloaded]", self._settings.cert)
+        if loaded := await self._files.reload(self._load):
+            self._redis, self._http, self.expires = loaded
+            logger.info("tls: %s was reloaded [event=tls_reloaded]", self._settings.cert)
 
     def _announce(self, client: object, certificate: Mapping[str, Any] | None) -> None:
         for watcher in self.certificate_watchers:
@@ -107,6 +98,3 @@ class ClientTls:
         # A client that writes and closes with a ticket unread resets the connection, which can discard its commands.
         context.num_tickets = 0
         return context
-
-    def _signature(self) -> Signature:
-        return signature_of(filter(None, (self._settings.cert, self._settings.key, self._settings.ca)))
