@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -274,10 +275,10 @@ def _node(text: str, option: str) -> NodeBody:
 
 
 def _number(text: str, option: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        raise click.BadParameter(f"{text!r} must be a number", param_hint=option) from None
+    with suppress(ValueError):
+        if math.isfinite(number := float(text)):
+            return number
+    raise click.BadParameter(f"{text!r} must be a number", param_hint=option)
 
 
 # ---- what is shown ----

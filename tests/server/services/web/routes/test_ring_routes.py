@@ -372,6 +372,7 @@ def test_the_command_waits_until_the_change_is_done(served: Served, monkeypatch:
         (["apply", "--replace=a=d"], 2, "must be NAME=HOST:PORT"),
         (["apply", "--add=d=d:1,size=2"], 2, "the attributes are weight, rack and roles"),
         (["apply", "--add=d=d:1,weight=x"], 2, "'x' must be a number"),
+        (["apply", "--weight=a=nan"], 2, "'nan' must be a number"),
         (["apply", "--weight=a"], 2, "'' must be a number"),
     ],
 )
