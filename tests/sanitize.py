@@ -127,6 +127,7 @@ def main() -> int:
         build_instrumented(SAMPLE, [f"everwrite/{package}/*.c" for package in SAMPLE_TESTS])
         root, packages, tests = ROOT, SAMPLE, [*SAMPLE_TESTS.values(), *(f"--deselect={each}" for each in TOO_LONG)]
     else:
+        os.environ["EVERWRITE_TEST_NATIVE_CFLAGS"] = FLAGS
         copy_sources()
         build = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
         subprocess.run(build, cwd=COPY, env=environment(), check=True)

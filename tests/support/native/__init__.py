@@ -19,6 +19,7 @@ HEADERS = ROOT / "build" / "units"
 CACHE = ROOT / "build" / "test-hooks"
 # As in setup.py, since they also apply to the engine's headers.
 DIRECTIVES = "cdivision=True,wraparound=False,boundscheck=False,auto_pickle=False"
+EXTRA_FLAGS = os.environ.get("EVERWRITE_TEST_NATIVE_CFLAGS", "")  # of tests/sanitize.py
 
 
 def compile_to(target: Path) -> None:
@@ -29,13 +30,13 @@ def compile_to(target: Path) -> None:
         cython = [sys.executable, "-m", "cython", "-3", "-X", DIRECTIVES, "--module-name", NAME, "-I", HEADERS]
         subprocess.run([*cython, FOLDER / "hooks.pyx", "-o", code], check=True, env=environment)
         flags = ["-O0", "-w", "-fwrapv", "-fPIC", "-shared", f"-I{sysconfig.get_path('include')}"]
-        subprocess.run(["cc", *flags, code, "-o", library], check=True, env=environment)
+        subprocess.run(["cc", *flags, *EXTRA_FLAGS.split(), code, "-o", library], check=True, env=environment)
         library.replace(target)
 
 
 def load() -> ModuleType:
     inputs = [*sorted(FOLDER.glob("*.pyx")), *sorted((HEADERS / "engine").rglob("*.pxd"))]
-    digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()
+    digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs) + EXTRA_FLAGS.encode()).hexdigest()
     target = CACHE / f"{digest}{sysconfig.get_config_var('EXT_SUFFIX')}"
     CACHE.mkdir(exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
