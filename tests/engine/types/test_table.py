@@ -48,3 +48,12 @@ def test_the_feed_has_its_value_or_its_elements(kind):
     last = feed.poll(0)[-1]
     assert (last.key, last.type) == (KEY, EVENT_NAMES[KIND_NUMBERS[kind]])
     assert last.elements or last.value is not None
+
+
+def test_its_writes_count_in_the_digest(kind):
+    one, two = open_store(1), open_store(2)
+    for db in one, two:
+        SAMPLES[kind].write(db, KEY, 1)
+    assert one.digest() != two.digest()
+    exchange(one, two)
+    assert one.digest() == two.digest()
