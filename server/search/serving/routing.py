@@ -1,5 +1,5 @@
 """Decides where a search command reads. Like a listing, it runs at the leader of each partition, under its lease, and
-its reply waits until the writes that it may show are committed.
+its reply waits until the writes that it may show are committed. Importing this module loads the libraries.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.resp.arguments import OK, CommandError
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.search.indexing.indexes import Indexes
 from everwrite.server.search.messages import Answer, Context
 from everwrite.server.search.querying.options import Options
+from everwrite.server.search.serving.catalog import CatalogCommand
 from everwrite.server.search.serving.cursors import Cursors
 from everwrite.server.search.serving.paging import CHUNK_BYTES, Pages
 from everwrite.server.search.serving.scheduler import UNCOMMITTED, Scheduler, Work
@@ -26,9 +28,10 @@ from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
+    from everwrite.server.search.indexing.checkpoints import Checkpoints
     from everwrite.server.search.serving.host import SearchHost
 
-__all__ = ["Outcome", "Router"]
+__all__ = ["Router"]
 
 _T = TypeVar("_T")
 # An encoded reply; None if it will be sent later; or a task that returns it.
@@ -39,6 +42,14 @@ CALL_FACTOR: Final = 1.25
 GATHER_ATTEMPTS: Final = 20
 GATHER_RETRY_SECONDS: Final = 0.02
 _READS: Final = ("ft.search", "ft.aggregate", "ft.cursor", "ft.tagvals", "ft.info")
+_CATALOG: Final = {
+    b"ft.create": CatalogCommand.create,
+    b"ft.alter": CatalogCommand.alter,
+    b"ft.dropindex": CatalogCommand.drop,
+    b"ft.aliasadd": CatalogCommand.add_alias,
+    b"ft.aliasupdate": CatalogCommand.update_alias,
+    b"ft.aliasdel": CatalogCommand.delete_alias,
+}
 _UNSERVED: Final = b"-UNSERVED this node does not have all keys of these partitions\r\n"
 _DISAGREED: Final = b"-LOADING the index is being replaced; try again\r\n"
 _CONTEXT: Final = msgspec.msgpack.Decoder(Context)
@@ -46,13 +57,24 @@ _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 
 class Router:
-    """Its methods raise `CommandError` and `EverwriteError`."""
+    """Runs a node's search commands. Its methods and their tasks raise `CommandError` and `EverwriteError`."""
 
-    def __init__(self, host: SearchHost, shard: Shard, scheduler: Scheduler) -> None:
-        self._host, self._shard, self._scheduler = host, shard, scheduler
-        self.cursors = Cursors(host, scheduler)
+    def __init__(self, host: SearchHost, scheduler: Scheduler, checkpoints: Checkpoints) -> None:
+        self._host, self._scheduler, self.cursors = host, scheduler, Cursors(host, scheduler)
+        self.indexes = Indexes(host.store, lambda: host.frontend.key_map, host.index_bytes, checkpoints=checkpoints)
+        self._shard = Shard(
+            self.indexes, host.residency, lambda: host.directory.users, lambda: host.coordination.partition_bits
+        )
 
-    def read(self, client: Client, command: list[bytes]) -> Outcome:
+    def begin(self, client: Client, command: list[bytes]) -> Outcome:
+        """Begin any search command."""
+        if (run := _CATALOG.get(verb := command[0].lower())) is not None:
+            return partial(run, CatalogCommand(self._host, self, client, client.database, client.user, command))
+        if verb == b"ft.cursor":
+            return partial(self.cursors.use, client, command)
+        return self._serve(client, command) if verb == b"ew.query" else self._read(client, command)
+
+    def _read(self, client: Client, command: list[bytes]) -> Outcome:
         """Begin FT.SEARCH, FT.AGGREGATE, FT.TAGVALS or FT.INFO."""
         host, options = self._host, self._shard.options_of(command)
         seconds = min(client.take_patience(host.timeout_seconds), 3600.0)
@@ -160,7 +182,7 @@ class Router:
         except ShardsDisagree:
             return _DISAGREED
 
-    def serve(self, client: Client, words: list[bytes]) -> Outcome:
+    def _serve(self, client: Client, words: list[bytes]) -> Outcome:
         """Begin EW.QUERY context command [argument ...]. `FreshListings` has checked the lease, and awaits commits."""
         command, row = words[2:], row_of(words[2:])
         try:

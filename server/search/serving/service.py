@@ -38,8 +38,8 @@ from everwrite.server.search.serving.warm_up import WarmUp
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.search.indexing.indexes import Entry, Indexes
-    from everwrite.server.search.serving.commands import Commands
     from everwrite.server.search.serving.host import SearchHost
+    from everwrite.server.search.serving.routing import Router
 
 __all__ = ["Search"]
 
@@ -65,7 +65,7 @@ class Search:
     def __init__(self, host: SearchHost) -> None:
         self._host = host
         self._scheduler = Scheduler(max(host.index_bytes // 4, QUERY_BYTES_MIN))
-        self._commands: Commands | None = None
+        self._router: Router | None = None
         self._module: Any = None
         self._loading, self._loaded, self._load_error = trio.Lock(), trio.Event(), ""
         self._send, self._receive = trio.open_memory_channel[tuple[int, _Task, bytes]](math.inf)
@@ -81,7 +81,7 @@ class Search:
 
     @property
     def _entries(self) -> list[Entry]:
-        return list(self._commands.indexes.entries.values()) if self._commands else []
+        return list(self._router.indexes.entries.values()) if self._router else []
 
     def _unstarted(self) -> list[tuple[int, bytes]]:
         """The database number and the name of each index that is defined, but has no entry yet."""
@@ -94,9 +94,9 @@ class Search:
     def _is_building(self) -> bool:
         """Whether queries here would wait or miss much. An index that has failed does not count."""
         with suppress(EverwriteError):
-            if self._commands is None:
+            if self._router is None:
                 return not self._load_error and bool(self._unstarted())
-            self._follow(indexes := self._commands.indexes)
+            self._follow(indexes := self._router.indexes)
             indexers = [each.indexer for each in self._entries if each.indexer is not None and not each.error]
             indexes.read_changes()
             return bool(indexes.outdated) or any(each.is_scanning or each.queued > BACKLOG_KEYS for each in indexers)
@@ -104,7 +104,7 @@ class Search:
 
     def memory_bytes(self) -> int:
         """The estimated memory of indexes and running queries."""
-        return self._scheduler.memory.used + (self._commands.indexes.size_bytes if self._commands else 0)
+        return self._scheduler.memory.used + (self._router.indexes.size_bytes if self._router else 0)
 
     def failures(self) -> list[tuple[int, str, str]]:
         """The indexes that this node cannot keep up to date: the database number, the name and the error reply."""
@@ -139,9 +139,9 @@ class Search:
     # -- commands
 
     def _handle(self, client: Client, command: list[bytes]) -> object:
-        if self._commands is None:
+        if self._router is None:
             return self._later(client, partial(self._begin_first, client, command))
-        outcome = self._commands.begin(client, command)
+        outcome = self._router.begin(client, command)
         return (
             Raw(outcome) if isinstance(outcome, bytes) else LATER if outcome is None else self._later(client, outcome)
         )
@@ -155,8 +155,8 @@ class Search:
         return LATER
 
     async def _begin_first(self, client: Client, command: list[bytes]) -> bytes | None:
-        commands = await self._load()
-        outcome = None if client.closed else commands.begin(client, command)
+        router = await self._load()
+        outcome = None if client.closed else router.begin(client, command)
         return await outcome() if callable(outcome) else outcome
 
     async def _finish(self, client_id: int, task: _Task) -> None:
@@ -176,9 +176,9 @@ class Search:
 
     async def forget(self, _chosen: Callable[[bytes], bool]) -> None:
         """Drop the checkpoints, cursors and parsed queries, which may have erased data. Raises `StorageError`."""
-        if self._commands is not None:
-            self._commands.cursors.expire(everything=True)
-            self._commands.indexes.plans.clear()
+        if self._router is not None:
+            self._router.cursors.expire(everything=True)
+            self._router.indexes.plans.clear()
         await self._checkpointer.forget()
 
     # -- background work
@@ -192,7 +192,7 @@ class Search:
             async for client_id, work, caller in self._receive:
                 call_for(caller, nursery.start_soon, self._finish, client_id, work)
 
-    async def _load(self) -> Commands:
+    async def _load(self) -> Router:
         try:
             async with self._loading:
                 self._module = module = self._module or await trio.to_thread.run_sync(_import_libraries)
@@ -202,18 +202,18 @@ class Search:
             self._load_error = f"ERR the libraries of search cannot be loaded: {error}; {advice}, and restart"
             raise CommandError(self._load_error) from None
         self._load_error = ""
-        self._commands = commands = self._commands or module.Commands(self._host, self._scheduler, self._checkpoints)
-        commands.indexes.is_warm = commands.indexes.is_warm or self._is_warm
+        self._router = router = self._router or module.Router(self._host, self._scheduler, self._checkpoints)
+        router.indexes.is_warm = router.indexes.is_warm or self._is_warm
         self._loaded.set()
-        return commands
+        return router
 
     async def _warm_up(self) -> None:
         await self.warm_up.run()
         with suppress(EverwriteError, CommandError):
             await self._poll()
         self._is_warm = True
-        if self._commands is not None:
-            self._commands.indexes.is_warm = True
+        if self._router is not None:
+            self._router.indexes.is_warm = True
 
     async def _follow_definitions(self) -> None:
         while True:
@@ -225,13 +225,13 @@ class Search:
 
     async def _poll(self) -> float:
         """Returns the seconds that it has taken, without loading the libraries."""
-        if self._commands is None and not self._load_error and index_records(self._host.store):
+        if self._router is None and not self._load_error and index_records(self._host.store):
             await self._load()
         began = time.monotonic()
-        if self._commands is not None:
-            self._follow(indexes := self._commands.indexes)
+        if self._router is not None:
+            self._follow(indexes := self._router.indexes)
             indexes.review()
-            self._commands.cursors.expire()
+            self._router.cursors.expire()
             indexes.foreign_stores = self._host.foreign_stores()
         return time.monotonic() - began
 
@@ -246,14 +246,14 @@ class Search:
 
     async def _keep_checkpoints(self) -> None:
         while True:
-            await (next_beat(1.0) if self._commands and self._commands.indexes.entries else next_poll(1.0))
+            await (next_beat(1.0) if self._router and self._router.indexes.entries else next_poll(1.0))
             if self._is_warm:
-                await self._checkpointer.review(self._commands.indexes if self._commands else None)
+                await self._checkpointer.review(self._router.indexes if self._router else None)
 
     async def _keep_indexing(self) -> None:
         await self._loaded.wait()
-        assert self._commands is not None
-        indexes, changes, backpressure = self._commands.indexes, -1, Backpressure()
+        assert self._router is not None
+        indexes, changes, backpressure = self._router.indexes, -1, Backpressure()
         while True:
             seconds = SLICE_SECONDS_MAX if backpressure.write_seconds else _slice_seconds(indexes)
             pause = SLICE_SECONDS / 2 * max(self._host.pace.slowdown(trio.current_time()), 1)
@@ -283,7 +283,7 @@ def _import_libraries() -> ModuleType:
         mmap.mmap(-1, LIBRARIES_ADDRESS_BYTES, mmap.MAP_PRIVATE, mmap.PROT_READ).close()
     except OSError:
         raise MemoryError(f"they need {LIBRARIES_ADDRESS_BYTES >> 20} MiB of address space") from None
-    return importlib.import_module("everwrite.server.search.serving.commands")
+    return importlib.import_module("everwrite.server.search.serving.routing")
 
 
 def _slice_seconds(indexes: Indexes) -> float:
