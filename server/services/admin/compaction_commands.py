@@ -13,6 +13,8 @@ from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, word
 from everwrite.server.commands.resp.resp import Error, Simple, encode
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers, Host
 
@@ -24,10 +26,10 @@ _UNCOMMITTED: Final = "this node has writes that no quorum has committed; try ag
 
 
 class CompactionCommands:
-    """Runs one forced compaction at a time, in a thread."""
+    """Runs one forced compaction at a time, in a thread. `ended` is called after each."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, host: Host, ended: Callable[[], object]) -> None:
+        self._host, self._ended = host, ended
         self._running = False
         self._failed = False
 
@@ -70,6 +72,7 @@ class CompactionCommands:
             failure = str(error) or "out of memory"
         finally:
             self._running = False
+            self._ended()
         self._failed = failure is not None
         if failure is not None:
             logger.warning("a forced compaction failed: %s [event=reclaim_failed]", failure)

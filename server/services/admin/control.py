@@ -71,7 +71,8 @@ class Control:
         self.port_fields: list[Callable[[Client | None], Mapping[str, dict[str, object]]]] = []
         self._diagnostics: Diagnostics | None = None
         self.statistics_resets: list[Callable[[], object]] = [self._info.totals.reset]
-        server, compaction = ServerCommands(host), CompactionCommands(host)
+        server = ServerCommands(host, self._info.drop_samples)
+        compaction = CompactionCommands(host, self._info.drop_samples)
         self.info_fields["memory"].append(self._script_memory)
         self._keyspace = KeyspaceInfo(host.store, lambda: host.frontend.key_map)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]

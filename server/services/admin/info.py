@@ -49,14 +49,6 @@ TOTALS = {
 Lines = dict[str, object]
 
 
-def _resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
-
-
-def _peak_bytes() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-
-
 def human_bytes(count: int) -> str:
     """A size as the `_human` fields show it."""
     size = float(count)
@@ -103,7 +95,8 @@ def _pending_frees(host: Host) -> int:
 
 
 def _memory(host: Host) -> Lines:
-    resident, peak = _resident_bytes(), _peak_bytes()
+    resident = int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     system = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
     used = min(private_memory() or resident, resident)
     return {

@@ -15,6 +15,8 @@ from everwrite.server.commands.resp.resp import Error, Simple, Verbatim, encode
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers, Host
 from everwrite.server.services.admin.info import BUILT_IN_MODULES
@@ -50,10 +52,10 @@ REFUSALS: Final = {
 
 
 class ServerCommands:
-    """Every write is in the log already, so the commands that save only sync it."""
+    """Every write is in the log already, so the commands that save only sync it. `ended` is called after that."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, host: Host, ended: Callable[[], object]) -> None:
+        self._host, self._ended = host, ended
         self._saved_at = time.time()
         self._saved_changes = 0
         self._saving = False
@@ -116,6 +118,7 @@ class ServerCommands:
             self._failed, reply = True, encode(Error(f"ERR {error}"))
         finally:
             self._saving = False
+            self._ended()
         if waiting_client is not None:
             self._host.frontend.reply(waiting_client, reply)
 

@@ -70,7 +70,7 @@ class Subscriptions:
         if self._directory.policy.check(subscription.user, _SNAPSHOT_COMMAND, selection.database) is not None:
             snapshot = "never"  # the default mode must not end the feed of a user who may not list keys
         while True:
-            wait = max(0.0, deadline - trio.current_time())
+            wait = 0.0 if has_ended() else max(0.0, deadline - trio.current_time())
             page = await self._feed.next_page(shards, selection, snapshot, wait, subscription.host)
             self._authorize(subscription, page.shards)
             events, shards = self._readable(subscription, page.events, page.shards)
@@ -79,6 +79,7 @@ class Subscriptions:
                 return Fetched(events, encode_cursor(shards), page.caught_up)
             if page.caught_up:
                 await trio.sleep(QUIET_PAUSE_SECONDS)
+                self._authorize(subscription, shards)  # no interruption reaches a reader in its pause
 
     def statistics(self) -> dict[str, int]:
         """Counters for the node's status and metrics."""

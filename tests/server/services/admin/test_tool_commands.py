@@ -98,9 +98,9 @@ def node(tmp_path: Path) -> Iterator[Region]:
         yield region
 
 
-def info(node: Region, section: str) -> dict[str, Any]:
+def info(node: Region, *sections: str) -> dict[str, Any]:
     with redis.Redis(port=node.host.port) as client:
-        return dict(client.info(section))
+        return dict(client.info(*sections))
 
 
 def test_a_monitor_costs_nothing_once_it_has_gone(node: Region) -> None:
@@ -189,7 +189,9 @@ def test_fixed_parameters_say_why(node: Region) -> None:
     assert node("config", "get", "hz") == [b"hz", b"10"]
 
 
-def test_saving_syncs_the_log(node: Region) -> None:
+def test_saving_syncs_the_log(node: Region, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("everwrite.server.services.admin.info.SAMPLE_SECONDS", 3600)
+
     def durable() -> bool:
         figures = node.store.stats()
         return figures["log_durable"] == figures["log_end"]
@@ -198,7 +200,7 @@ def test_saving_syncs_the_log(node: Region) -> None:
     for command, reply in (("save", b"OK"), ("bgsave", b"Background saving started"), ("bgrewriteaof", b"Background")):
         node("set", "k", command)
         assert node(command).startswith(reply)
-        eventually(lambda: not any(info(node, "persistence")[name] for name in running))
+        eventually(lambda: not any(info(node)[name] for name in running))
         assert durable()
     assert node("lastsave") == info(node, "persistence")["rdb_last_save_time"]
     assert b"durability" in node("waitaof", 1, 0, 0)
