@@ -7,7 +7,7 @@ that tells what it builds on; a *full state* carries the key whole, and builds o
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Element, Head, Row
+from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Element, Head, Row, TtlEntry
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_slice, get_u8, get_u64, get_varint, load_u64, reader_left, reader_of, slice_of,
 )
@@ -176,6 +176,10 @@ cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil
 cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound) noexcept nogil
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil
 cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil
+# Up to the `count` dots that follow. It replaces all entries up to `stable`, if that is above 1.
+cdef int put_lifetime_part(
+    Buffer* into, int actions, uint64_t born, const TtlEntry* entry, uint64_t stable, size_t count
+) noexcept nogil
 cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil   # of the live rows; nothing when none
 cdef int put_dot(Buffer* into, Dot dot) noexcept nogil
 # The record that precedes a floor with a fraction; nothing for 0.

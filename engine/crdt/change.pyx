@@ -9,10 +9,10 @@ from everwrite.crdt.state cimport (
     Row, TtlEntry, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode,
     head_find, head_free, head_init, is_element_kind, row_live,
 )
-from everwrite.crdt.ttl.lifetimes cimport ADDS_ENTRY, LIFETIME_ACTIONS, get_ttl_entry
+from everwrite.crdt.ttl.lifetimes cimport ADDS_ENTRY, ENTRY_BYTES_MAX, LIFETIME_ACTIONS, get_ttl_entry, store_ttl_entry
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64, put_slice, put_u8,
-    put_u16, put_u64, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
+    Buffer, Reader, Slice, buffer_reserve, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64,
+    put_slice, put_u8, put_u16, put_u64, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
 )
 from everwrite.util.fixed_point cimport FIXED_ONE, get_fraction
 from everwrite.util.status cimport Status
@@ -22,7 +22,7 @@ cdef enum:
     REGISTER_FLAG_SETS = 0b10011011     # bit n: a register's part may have the flags n
 
 
-cdef int _counted(Reader* r, size_t width, const uint8_t** items, size_t* count) noexcept nogil:
+cdef inline int _counted(Reader* r, size_t width, const uint8_t** items, size_t* count) noexcept nogil:
     cdef uint64_t n = get_varint(r)
     if r.failed or n > reader_left(r) // width:
         r.failed = True
@@ -258,10 +258,7 @@ cdef bint _part_fits(const Change* change) noexcept nogil:
 
 
 cdef Dot dot_at(const uint8_t* dots, size_t index) noexcept nogil:
-    cdef Dot dot
-    dot.origin = load_u64(dots + index * 16)
-    dot.timestamp = load_u64(dots + index * 16 + 8)
-    return dot
+    return Dot(load_u64(dots + index * 16), load_u64(dots + index * 16 + 8))
 
 
 cdef void floor_at(const uint8_t* floors, size_t index, Row* row) noexcept nogil:
@@ -350,6 +347,22 @@ cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil:
 
 cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil:
     return put_u8(into, PartTag.PART_DEADLINE_OVER) | put_dot(into, over)
+
+
+cdef int put_lifetime_part(
+    Buffer* into, int actions, uint64_t born, const TtlEntry* entry, uint64_t stable, size_t count
+) noexcept nogil:
+    if buffer_reserve(into, 2 * ENTRY_BYTES_MAX) < 0:
+        return Status.ERR_MEMORY
+    cdef uint8_t* at = into.data + into.size
+    at[0], at[1] = PartTag.PART_LIFETIME, <uint8_t>actions
+    cdef uint8_t* length = at + 2 + store_varint(at + 2, born)
+    at = store_ttl_entry(length + 1, entry) if actions & ADDS_ENTRY else length + 1
+    if 1 < stable < entry.dot.timestamp:
+        at += store_varint(at, entry.dot.timestamp - stable)
+    length[0] = <uint8_t>(at - length - 1)
+    into.size = at + store_varint(at, count) - into.data
+    return Status.OK
 
 
 cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) noexcept nogil:

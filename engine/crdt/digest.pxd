@@ -118,19 +118,22 @@ cdef inline Sum element_item(const Element* element, int kind, Slice name) noexc
     return _as_sum(state)
 
 
-cdef inline Sum register_item(Dot dot, DigestKey state) noexcept nogil:
-    """`head_item` of a key that holds a register without a deadline, and nothing else."""
-    return _as_sum(_absorb(state, TAG_REGISTER, dot.origin, dot.timestamp))
+cdef inline Sum _with_deadline(DigestKey state, Dot ttl, int64_t deadline) noexcept nogil:
+    if deadline:
+        state = _absorb(_absorb(state, TAG_DEADLINE, ttl.origin, ttl.timestamp), TAG_DEADLINE, <uint64_t>deadline, 0)
+    return _as_sum(state)
 
 
-cdef inline Sum counter_item(Dot dot, uint64_t total, DigestKey state) noexcept nogil:
-    """`head_item` of a key that holds the increments of one origin, never reset, and nothing else."""
-    return _as_sum(_absorb(_absorb(state, TAG_ROW, dot.origin, dot.timestamp), TAG_AMOUNT, total, 0))
+cdef inline Sum plain_item(Dot dot, const int64_t* total, Dot ttl, int64_t deadline, DigestKey state) noexcept nogil:
+    """`head_item` of a key that holds only a register or, with a `total`, the increments of one origin."""
+    state = _absorb(state, TAG_REGISTER if total == NULL else TAG_ROW, dot.origin, dot.timestamp)
+    if total != NULL:
+        state = _absorb(state, TAG_AMOUNT, <uint64_t>total[0], 0)
+    return _with_deadline(state, ttl, deadline)
 
 
 cdef inline Sum head_item(const Head* head, DigestKey state) noexcept nogil:
     """The item of a key whose entry has this hash; 0 when nothing of it is alive."""
-    cdef int64_t deadline
     cdef bint collections = head.collection_count != 0 and head_live_kinds(head) != 0
     cdef const Collection* held
     cdef size_t i
@@ -150,11 +153,7 @@ cdef inline Sum head_item(const Head* head, DigestKey state) noexcept nogil:
                 # It decides which kind shows.
                 state = _absorb(state, TAG_KIND + held.kind * 256, held.newest.origin, held.newest.timestamp)
         state = _absorb(state, TAG_ELEMENTS, head.sum.low, head.sum.high)
-    deadline = head_deadline(head)
-    if deadline:
-        state = _absorb(state, TAG_DEADLINE, head_ttl_dot(head).origin, head_ttl_dot(head).timestamp)
-        state = _absorb(state, TAG_DEADLINE, <uint64_t>deadline, 0)
-    return _as_sum(state)
+    return _with_deadline(state, head_ttl_dot(head), head_deadline(head))
 
 
 cdef inline Sum context_item(const Head* head, const Vector* horizon, Sum item, DigestKey state) noexcept nogil:

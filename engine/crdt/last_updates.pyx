@@ -10,7 +10,7 @@ from libc.stdlib cimport calloc, free, malloc
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport Head, head_ttl_dot, row_live
-from everwrite.crdt.ttl.lifetimes cimport newest_addition
+from everwrite.crdt.ttl.lifetimes cimport newest_added
 from everwrite.util.coding cimport Slice
 from everwrite.util.hashing cimport hash64
 
@@ -23,7 +23,7 @@ cdef uint64_t newest_client_update(const Head* head) noexcept nogil:
     # The node itself folds bit writes and removes expired fields, and the context includes that.
     cdef bint is_folded = head.has_register and not head.tombstone and head.rank != 0 and not head.yields
     cdef bint has_own_updates = is_folded
-    cdef uint64_t newest = newest_addition(head)
+    cdef uint64_t newest = newest_added(head).timestamp
     cdef size_t i
     cdef int j
     for j in range(head.collection_count):
@@ -74,7 +74,7 @@ cdef uint64_t forgettable_update(const Head* head, const Vector* known) noexcept
     if _has_live_part(head):
         return newest
     # A dead key may be collected in several steps. The first one has seen why it ended.
-    return 0 if newest == newest_addition(head) or has_ended_by_expiry(head, newest, known) else newest
+    return 0 if newest == newest_added(head).timestamp or has_ended_by_expiry(head, newest, known) else newest
 
 
 cdef ForgottenNote* _cell_for(ForgottenNote* notes, uint64_t key_hash) noexcept nogil:

@@ -172,8 +172,11 @@ cdef struct TtlEntry:
     # A run belongs to a write to a key whose creation or TTL other replicas may lack, and `since` dates that. If it has
     # a `cut`, its origin's writes from then on have joined the creation at `basis`.
     bint is_run
-    uint64_t written        # of a run: its origin's newest write in a run that is no increment, or 0
+    # Of a run: its origin's newest write in a run that is no increment, or 0. Of a creation: its newest element write.
+    uint64_t written
     bint is_creation        # of the key, which has no TTL unless another entry replaces this one
+    bint is_emptied         # of a creation: a removal of all content has seen its origin's updates up to `written`
+    bint is_first           # of a TTL: the key's creator may miss it, and go on incrementing the string
     bint is_evicted
     bint is_removal         # of the expired key
     bint follows_writes     # its writer had unstable writes of the key, which may survive a concurrent delete

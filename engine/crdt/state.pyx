@@ -3,7 +3,7 @@
 Nothing here combines two states; that is `join`'s alone.
 """
 
-from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memmove, memset
 
@@ -13,8 +13,8 @@ from everwrite.crdt.release_0_6.missed_ttls cimport read_missed_ttl
 from everwrite.crdt.ttl.field_ends cimport hide_ended_increments
 from everwrite.crdt.ttl.lifetimes cimport lifetime_decode, lifetime_encode, resolve_lifetime
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice, put_u8, put_u64,
-    put_varint, reader_left, reader_of, slice_of,
+    Buffer, Reader, Slice, buffer_reserve, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice,
+    put_u8, put_u64, put_varint, reader_left, reader_of, slice_of, store_u32_big, store_u64,
 )
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.fixed_point cimport (
@@ -138,43 +138,38 @@ cdef bint _has_decimal(const Row* rows, size_t size) noexcept nogil:
     return False
 
 
+cdef inline uint8_t* _store_word(uint8_t* at, uint64_t word) noexcept nogil:
+    store_u64(at, word)
+    return at + 8
+
+
 cdef int _encode_rows(const Row* rows, size_t size, bint with_context, Buffer* into) noexcept nogil:
+    cdef const Row* row
+    cdef uint8_t* at
+    cdef uint8_t* flags
     cdef size_t i
-    cdef int failed = put_varint(into, size)
-    cdef uint8_t flags
+    if put_varint(into, size) or buffer_reserve(into, size * sizeof(Row)):
+        return Status.ERR_MEMORY
     for i in range(size):
-        flags = 0
-        if rows[i].counter:
-            flags |= RowFlag.HAS_COUNTER
-        if rows[i].floor:
-            flags |= RowFlag.HAS_FLOOR
-        if rows[i].seen and with_context:
-            flags |= RowFlag.HAS_SEEN
-        if rows[i].counter and rows[i].fraction:
-            flags |= RowFlag.HAS_FRACTION
-        if rows[i].floor and rows[i].floor_fraction:
-            flags |= RowFlag.HAS_FLOOR_FRACTION
-        if rows[i].basis and with_context:
-            flags |= RowFlag.HAS_BASIS
-        failed |= put_u64(into, rows[i].origin)
-        failed |= put_u8(into, flags)
-        if with_context:
-            failed |= put_u64(into, rows[i].context)
-        if flags & RowFlag.HAS_COUNTER:
-            failed |= put_u64(into, rows[i].counter)
-            failed |= put_u64(into, <uint64_t>rows[i].total)
-        if flags & RowFlag.HAS_FLOOR:
-            failed |= put_u64(into, rows[i].floor)
-            failed |= put_u64(into, <uint64_t>rows[i].floor_total)
-        if flags & RowFlag.HAS_SEEN:
-            failed |= put_u64(into, rows[i].seen)
-        if flags & RowFlag.HAS_FRACTION:
-            failed |= put_u64(into, rows[i].fraction & ~DECIMAL_ROW)
-        if flags & RowFlag.HAS_FLOOR_FRACTION:
-            failed |= put_u64(into, rows[i].floor_fraction)
-        if flags & RowFlag.HAS_BASIS:
-            failed |= put_u64(into, rows[i].basis)
-    return Status.ERR_MEMORY if failed else Status.OK
+        row, at = &rows[i], into.data + into.size
+        store_u64(at, row.origin)
+        store_u64(at + 9, row.context)
+        flags, at = at + 8, at + 17 if with_context else at + 9
+        flags[0] = 0
+        if row.counter:
+            flags[0], at = RowFlag.HAS_COUNTER, _store_word(_store_word(at, row.counter), row.total)
+        if row.floor:
+            flags[0], at = flags[0] | RowFlag.HAS_FLOOR, _store_word(_store_word(at, row.floor), row.floor_total)
+        if row.seen and with_context:
+            flags[0], at = flags[0] | RowFlag.HAS_SEEN, _store_word(at, row.seen)
+        if row.counter and row.fraction:
+            flags[0], at = flags[0] | RowFlag.HAS_FRACTION, _store_word(at, row.fraction & ~DECIMAL_ROW)
+        if row.floor and row.floor_fraction:
+            flags[0], at = flags[0] | RowFlag.HAS_FLOOR_FRACTION, _store_word(at, row.floor_fraction)
+        if row.basis and with_context:
+            flags[0], at = flags[0] | RowFlag.HAS_BASIS, _store_word(at, row.basis)
+        into.size = at - into.data
+    return Status.OK
 
 
 cdef int _decode_rows(
@@ -689,21 +684,16 @@ cdef int show(
 # ---- keys of entries ----
 
 cdef int put_expiry_key(Buffer* into, int64_t deadline, Slice key) noexcept nogil:
-    cdef int shift
-    cdef int failed
-    into.size = 0
-    failed = put_u8(into, <uint8_t>Space.SPACE_EXPIRY)
-    for shift in range(56, -8, -8):
-        failed |= put_u8(into, <uint8_t>((<uint64_t>deadline >> shift) & 0xFF))
-    return failed | put_bytes(into, key.data, key.size)
+    cdef uint8_t start[9]
+    start[0], into.size = <uint8_t>Space.SPACE_EXPIRY, 0
+    store_u32_big(&start[1], <uint32_t>(deadline >> 32))
+    store_u32_big(&start[5], <uint32_t>deadline)
+    return put_bytes(into, start, 9) | put_bytes(into, key.data, key.size)
 
 
 cdef int show_counted(const Element* element, char* scratch, Slice* value) noexcept nogil:
     cdef const ElementDot* newest
-    cdef Dot none
-    none.origin = 0
-    none.timestamp = 0
     if element.size == 0:
-        return show(False, none, slice_of(NULL, 0), element.rows, element.row_count, scratch, value)
+        return show(False, Dot(0, 0), slice_of(NULL, 0), element.rows, element.row_count, scratch, value)
     newest = &element.dots[element.size - 1]
     return show(True, newest.dot, newest.value, element.rows, element.row_count, scratch, value)

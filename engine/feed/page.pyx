@@ -24,7 +24,7 @@ from everwrite.crdt.state cimport (
     head_deadline, head_kind, head_live_kinds, head_string_live, head_ttl_dot, show_element,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
-from everwrite.crdt.ttl.lifetimes cimport DROPS_HIDDEN, newest_addition
+from everwrite.crdt.ttl.lifetimes cimport DROPS_HIDDEN, newest_added
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport is_defeated
@@ -433,7 +433,7 @@ cdef uint64_t _preview_limit(Page page, int kind) except? 0:
 cdef bint _merges_lifetimes(const Head* head) noexcept:
     """Whether concurrent lifetimes have met in the key, so that a change may have hidden or revealed other writes."""
     cdef size_t i
-    if head.has_register and not head.tombstone and newest_addition(head) < head.dot.timestamp:
+    if head.has_register and not head.tombstone and newest_added(head).timestamp < head.dot.timestamp:
         return False    # a SET is all that shows
     for i in range(head.record.count if head.record.count > 1 else 0):
         if head.record.entries[i].cut and not head.record.entries[i].is_run:

@@ -7,11 +7,12 @@ from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, Kind, Row, element_live, head_count, rows_find, show_element
 from everwrite.crdt.ttl.expired_fields cimport count_expired_fields
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_element, put_element_total,
-    put_removals, sum_checked,
+    begins_anew, delta_begin, delta_end, kept_fraction, next_total, put_element, put_removals, sum_checked,
 )
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.hashes.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_run, put_field_ttl
+from everwrite.types.hashes.field_ttls cimport (
+    begin_fields, increment_field, load_field, put_field_removal, put_field_ttl,
+)
 from everwrite.util.coding cimport Slice, empty_slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, fault_key
@@ -157,10 +158,4 @@ cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount,
         anew = begins_anew(keys, row)
         fraction = kept_fraction(row, anew)
         status = next_total(row, anew, amount, &total)
-    if status < 0:
-        return fault_key(status, key)
-    status = delta_begin_total(keys, anew)
-    status = status or put_removals(keys, Kind.KIND_MAP)
-    status = status or put_element_total(keys, Kind.KIND_MAP, field, total, anew, 0, fraction)
-    status = status or put_field_run(keys, field) or delta_end(keys)
-    return status
+    return fault_key(status, key) if status < 0 else increment_field(keys, field, total, anew, fraction)

@@ -4,7 +4,6 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.join cimport Seen
 from everwrite.crdt.state cimport Head
 from everwrite.keys.keyspace cimport Keyspace, Notes
 from everwrite.util.coding cimport Slice
@@ -52,16 +51,10 @@ cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice cont
 cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noexcept nogil
 # A write of a JSON path or a field of the loaded key has lost. Its value is its content; empty if that is too large.
 cdef int note_part(Keyspace keys, int rule, int kind, const Written* winner, const Written* loser) noexcept nogil
-# All that the loaded key holds is lost: to the override that is joined next, or to a TTL that its writers had missed.
+# All that the loaded key holds is lost: to an override or a removal that is joined next, or to a missed TTL.
 cdef int note_whole(Keyspace keys, int rule, Dot winner, Dot loser) noexcept nogil
 # Give the notes from offset `start` on their losers' expiry times. `held_ms` is the key's from before the change.
 cdef void note_expiry_times(Keyspace keys, size_t start, const Change* change, int64_t held_ms) noexcept nogil
 # Whether a bounded counter would show, but for increments that were made without knowing of it.
 cdef bint increments_hide_bound(const Head* head) noexcept nogil
 cdef int kinds_alive(const Head* head) noexcept nogil     # how many kinds have something alive
-# To be called when a change says which deadline was reached (`over`), before anything is removed.
-cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) noexcept nogil
-# After the whole change was joined: the string that `note_standing` found and that is gone now.
-cdef int note_expired(Notes* notes, Slice entry, int64_t now_ms, const Head* head, Dot by) noexcept nogil
-# `sweep_kinds` for a clear. After `note_standing`, each kind that has lost something is noted as it was.
-cdef int clear_kinds(Notes* notes, Keyspace keys, int mask, const Seen* seen, int64_t now_ms, Dot by) noexcept nogil

@@ -7,23 +7,21 @@ the winner's first. The value of another kind than a string is its content: see 
 """
 
 from libc.stdint cimport int64_t, uint8_t
-from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, PART_EXPIRY, PART_REGISTER, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.join cimport Seen
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_BOUNDED, KIND_LAST, KIND_SET, KIND_STRING, SPACE_USER, Head, head_context, head_count,
-    head_deadline, head_find, head_kind, head_string_live, head_ttl_dot, rows_sum, wide_t,
+    KIND_BITS, KIND_BOUNDED, KIND_STRING, SPACE_USER, Head, head_context, head_count, head_deadline, head_find,
+    head_kind, head_string_live, rows_sum, wide_t,
 )
 from everwrite.keys.data_type cimport DataType
-from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds
+from everwrite.keys.elements cimport kind_content, put_written
 from everwrite.keys.keyspace cimport Keyspace, Notes
 from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, load_u64, put_bytes, put_slice,
-    put_u8, put_u64, reader_left, reader_of, slice_equal, slice_of, store_u64,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, load_u64, put_slice, put_u8,
+    put_u64, reader_left, reader_of, slice_of, store_u64,
 )
 from everwrite.util.status cimport Status
 
@@ -206,101 +204,6 @@ cdef int _added(Keyspace keys, const Change* change, int kind, Buffer* into) noe
         into.size = 0
         return 0
     return min(status, 0) or 1
-
-
-cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) noexcept nogil:
-    cdef const Head* head = &keys.head
-    cdef int64_t deadline = head_deadline(head)
-    cdef Buffer content
-    cdef int status = Status.OK
-    cdef int kind
-    notes.moved = (
-        notes.wanted and dot_compare(head_ttl_dot(head), over) > 0
-        and (deadline == 0 or deadline > now_ms)
-    )
-    if not notes.moved:
-        return Status.OK
-    notes.standing.size = 0
-    notes.counts[<int>KIND_STRING] = head_string_live(head)
-    if notes.counts[<int>KIND_STRING]:
-        status = _put_string(keys, &notes.standing)
-        if status < 0:
-            return status
-    notes.ends[<int>KIND_STRING] = notes.standing.size
-    buffer_init(&content)
-    for kind in range(KIND_SET, KIND_LAST + 1):
-        notes.counts[kind] = head_count(head, kind) if is_type_kind(kind) else 0
-        if notes.counts[kind]:
-            status = kind_content(keys, kind, CONTENT_BYTES_MAX, &content)
-            if status >= 0:
-                status = put_bytes(&notes.standing, content.data, content.size)
-            if status < 0:
-                break
-        notes.ends[kind] = notes.standing.size
-    buffer_free(&content)
-    return min(status, 0)
-
-
-cdef int _put_string(Keyspace keys, Buffer* into) noexcept nogil:
-    """The dot of the newest write of a string, a counter's included, and what it shows."""
-    cdef const Head* head = &keys.head
-    cdef Written string = written_in(head)
-    cdef wide_t total
-    cdef Dot dot
-    cdef int status
-    if rows_sum(head.rows, head.size, &total, &dot) and (string.deleted or dot_compare(dot, string.dot) > 0):
-        string.dot = dot
-    status = show_with_bits(keys, &string.value)
-    if status >= 0:
-        status = put_bytes(into, &string.dot, sizeof(Dot)) | put_bytes(into, string.value.data, string.value.size)
-    return min(status, 0)
-
-
-cdef int note_expired(Notes* notes, Slice entry, int64_t now_ms, const Head* head, Dot by) noexcept nogil:
-    cdef Written winner
-    cdef Written loser
-    if not notes.counts[<int>KIND_STRING] or head_string_live(head):
-        return Status.OK
-    memcpy(&loser.dot, notes.standing.data, sizeof(Dot))
-    loser.deleted = False
-    loser.value = slice_of(notes.standing.data + sizeof(Dot), notes.ends[<int>KIND_STRING] - sizeof(Dot))
-    winner.dot, winner.deleted, winner.value = by, True, slice_of(NULL, 0)
-    return _note(notes, entry, RULE_EXPIRY, KIND_STRING, now_ms, &winner, &loser)
-
-
-cdef int clear_kinds(Notes* notes, Keyspace keys, int mask, const Seen* seen, int64_t now_ms, Dot by) noexcept nogil:
-    cdef Buffer left
-    cdef Written winner
-    cdef Written loser
-    cdef size_t begin
-    cdef int status = Status.OK
-    cdef int kind
-    if not notes.moved:
-        return sweep_kinds(keys, mask, seen, NULL)
-    winner.dot, winner.deleted, winner.value = by, True, slice_of(NULL, 0)
-    loser.deleted = False
-    buffer_init(&left)
-    for kind in range(KIND_SET, KIND_LAST + 1):
-        if not mask >> kind & 1:
-            continue
-        begin = notes.ends[kind - 1]
-        loser.value = slice_of(notes.standing.data + begin, notes.ends[kind] - begin)
-        status = sweep_kinds(keys, 1 << kind, seen, NULL)
-        if status >= 0 and notes.counts[kind]:
-            status = kind_content(keys, kind, CONTENT_BYTES_MAX, &left)
-        # What was written since the deadline was moved stays, and may be all that there was.
-        if status >= 0 and notes.counts[kind] and (
-            head_count(&keys.head, kind) < notes.counts[kind] or not slice_equal(loser.value, buffer_slice(&left))
-        ):
-            loser.dot = head_find(&keys.head, kind).newest
-            status = _note(
-                notes, buffer_slice(&keys.key), RULE_EXPIRY, kind, now_ms, &winner, &loser,
-                loser.value.size == 0 and not TRAITS[kind].rights,
-            )
-        if status < 0:
-            break
-    buffer_free(&left)
-    return min(status, 0)
 
 
 cdef bint increments_hide_bound(const Head* head) noexcept nogil:

@@ -19,7 +19,6 @@ cdef int put_large_register(Keyspace keys, Slice value) noexcept nogil
 
 cdef int put_removals(Keyspace keys, int keep) noexcept nogil
 cdef int put_resets(Keyspace keys, bint wins=*) noexcept nogil
-cdef int put_delete(Keyspace keys, bint wins) noexcept nogil     # the parts of `put_tombstone`
 cdef int put_element(
     Keyspace keys, int kind, Slice name, uint8_t flags, Slice value, int64_t total, bint removes
 ) noexcept nogil

@@ -80,7 +80,9 @@ cdef int delta_end(Keyspace keys) noexcept nogil:
     if change_parse(buffer_slice(&keys.delta), &change) < 0:
         return keys.errors.fail(Status.ERR_MEMORY)
     cdef int status = put_lifetime(keys, &change)
-    cdef bint is_rewritten = keys.delta.size != change.body.size
+    cdef bint is_rewritten = keys.delta.data != change.body.data
+    change.parts.size += keys.delta.size - change.body.size
+    change.body.size = keys.delta.size
     if status >= 0 and keys.head.has_register and keys.head.dot.origin != keys.own_origin:
         status, is_rewritten = guard_overwrite(keys), True
     if status >= 0 and (keys.yields or has_yielding_rows(&keys.head) or has_shared_sketch(keys)):
@@ -322,17 +324,14 @@ cdef int remove_last_elements(Keyspace keys) noexcept nogil:
 cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
     # A SERIAL delete that was never accepted may arrive after the writes that have followed it.
     cdef bint wins = may_win and not keys.is_serial and keys.delete_wins(keys.loaded_key())
-    return min(_begin_update(keys, wins) or put_delete(keys, wins) or delta_end(keys), 0) or 1
-
-
-cdef int put_delete(Keyspace keys, bint wins) noexcept nogil:
     # Unless it wins, concurrent updates survive the delete, and must still expire.
     cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) and not wins else 0
-    cdef int status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
+    cdef int status = _begin_update(keys, wins)
+    status = status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
     status = status or put_resets(keys, wins)
     if status == Status.OK and deadline:
         status = put_expiry(&keys.delta, deadline)
-    return status
+    return min(status or delta_end(keys), 0) or 1
 
 
 cdef int _put_early_expiry(Keyspace keys) noexcept nogil:

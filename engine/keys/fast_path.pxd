@@ -1,4 +1,5 @@
 """The quick way of plain keys: those that were only ever written as a register, or counted up, by one store.
+They may have a TTL, and a counter its creation.
 
 Most keys of most stores are such. Their change and their state are put together directly, where
 the general way makes a delta, parses it, joins it and encodes the outcome. Both ways give the same
@@ -28,6 +29,10 @@ cdef struct Plain:
     int64_t total                # of the increments
     uint64_t anew                # the timestamp under which they began anew with a floor of 0; 0: they didn't
     uint64_t basis               # of its stamp, and then of the new one; 0: none
+    uint64_t context             # its origin's last update, which may have set the TTL
+    Slice record                 # its lifetime record as stored, or nothing
+    Dot ttl                      # of that record's entry
+    int64_t deadline             # 0: none
 
 
 # `key_hash` is what `prefetch` answered; 0: unknown. All of them answer WOULD_BLOCK for keys that
@@ -41,5 +46,7 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
 cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noexcept nogil
 # As `get_quick`; unless `cached_only`, it may read a file.
 cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only, Slice* value) noexcept nogil
-# As `set_quick`, for SET NX of a key that has no entry.
-cdef int set_absent_quick(Keyspace keys, Slice key, Slice value) noexcept nogil
+# As `set_quick`, with a TTL unless `deadline_ms` is 0. `if_absent`: only of a key that has no entry.
+cdef int set_plain(
+    Keyspace keys, Slice key, uint64_t key_hash, Slice value, int64_t deadline_ms, bint if_absent
+) noexcept nogil

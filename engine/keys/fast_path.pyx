@@ -1,18 +1,21 @@
 """Plain registers, quickly: see fast_path.pxd."""
 
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint32_t, uint64_t
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcmp, memcpy, memset
 
 from everwrite.crdt.change cimport (
-    CHANGE_STAMPED, PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_YIELDS, Change,
-    Part, part_next,
+    CHANGE_STAMPED, PART_COUNTER, PART_EXPIRY, PART_FLOORS, PART_LIFETIME, PART_REGISTER, REGISTER_TOMBSTONE,
+    STAMP_ORDERED, STAMP_YIELDS, Change, Part, part_next, put_expiry, put_lifetime_part,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
-from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, no_sum, register_item
+from everwrite.crdt.digest cimport digest_key, no_sum, plain_item
 from everwrite.crdt.state cimport (
     ANEW_COUNTER_BYTES, KIND_BITS, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER,
-    PLAIN_TOMBSTONE, SPACE_USER, YIELD_MARK, Sum, head_count, head_deadline, head_decode, head_expired, head_is_plain,
-    head_plain_value,
+    PLAIN_TOMBSTONE, SPACE_USER, YIELD_MARK, Sum, TtlEntry, head_count, head_deadline, head_decode, head_expired,
+    head_is_plain, head_plain_value,
+)
+from everwrite.crdt.ttl.lifetimes cimport (
+    ADDS_ENTRY, BEGINS_VALUE, ENTRY_BYTES_MAX, REPLACES_ENTRIES, get_ttl_entry, store_ttl_entry,
 )
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.changes.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
@@ -20,10 +23,12 @@ from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION, stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport shares_lifetimes
+from everwrite.keys.merge cimport index_expiry
+from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_reserve, load_u64, reader_left, reader_of, slice_of, store_u64,
+    Buffer, Reader, Slice, buffer_reserve, buffer_slice, empty_slice, get_u8, get_u64, load_u64, reader_left,
+    reader_of, slice_of, store_u64, store_varint,
 )
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 from everwrite.util.hashing cimport hash64
@@ -45,25 +50,71 @@ cdef enum:
     ORDERED_REGISTER = 10        # head flags: a ranked register and rows
     RANK_BYTES = 9               # of its rank, and no overwritten value
     ORDERED_STAMP = CHANGE_STAMPED | STAMP_YIELDS | STAMP_ORDERED
+    WITH_RECORD = 16             # head flag
+    RECORD_MARK = 255
+    # Headers of a record with one entry: of a counter, and of a register, which may also be its birth.
+    COUNTER_RECORD = 16
+    REGISTER_RECORD = 24
+    BORN_RECORD = 26
+    RECORD_BYTES_MAX = 19 + ENTRY_BYTES_MAX
 
 
-cdef inline uint8_t* _put_varint(uint8_t* at, uint64_t value) noexcept nogil:
-    while value >= 0x80:
-        at[0] = <uint8_t>(value | 0x80)
-        at += 1
-        value >>= 7
-    at[0] = <uint8_t>value
-    return at + 1
+cdef struct Update:
+    Dot dot
+    Slice head                   # the new one
+    Slice part, value, tail      # the change's parts, in three pieces
+    Sum item                     # `head_item` of the new head
+    int64_t deadline
 
 
-cdef inline size_t _varint_size(uint64_t value) noexcept nogil:
-    return 1 if value < 0x80 else (2 if value < 0x4000 else 3)
+cdef inline uint8_t* _put_piece(uint8_t* at, Slice piece) noexcept nogil:
+    if piece.size:      # memcpy takes no NULL, not even for no bytes
+        memcpy(at, piece.data, piece.size)
+    return at + piece.size
 
 
 cdef inline uint8_t* _put_dot(uint8_t* at, Dot dot) noexcept nogil:
     store_u64(at, dot.origin)
     store_u64(at + 8, dot.timestamp)
     return at + 16
+
+
+cdef bint _take_record(Slice* stored, Plain* plain) noexcept nogil:
+    """Read a record with one plain TTL or creation. The head's other fields then have their usual offsets."""
+    cdef bint counts = stored.data[0] == PLAIN_COUNTER | WITH_RECORD
+    cdef size_t start = 1 if counts else PLAIN_BYTES
+    cdef Reader r = Reader(stored.data + start, stored.data + stored.size, False)
+    cdef TtlEntry entry
+    if not (counts or stored.data[0] == PLAIN_REGISTER | WITH_RECORD) or stored.size <= PLAIN_BYTES:
+        return False
+    if get_u8(&r) != RECORD_MARK or (get_u8(&r) != COUNTER_RECORD if counts else get_u8(&r) | 2 != BORN_RECORD):
+        return False
+    plain.ttl.origin = get_u64(&r) if counts else load_u64(stored.data + 1)
+    plain.ttl.timestamp = get_u64(&r) if counts else load_u64(stored.data + 9)
+    get_ttl_entry(&r, &entry, plain.ttl)
+    if get_u8(&r) or r.failed or entry.cut or entry.is_evicted or entry.is_emptied:
+        return False
+    plain.record, plain.deadline = slice_of(stored.data + start, r.at - stored.data - start), entry.until
+    stored[0] = slice_of(stored.data + plain.record.size, stored.size - plain.record.size)
+    if entry.is_creation:
+        return counts
+    return 0 < entry.until < INT64_MAX and (counts or entry.basis == plain.ttl.timestamp)
+
+
+cdef Slice _store_record(uint8_t* room, int header, TtlEntry* entry, Dot dot, int64_t deadline) noexcept nogil:
+    """The record of a register's TTL, or without a `deadline` of a counter's creation. Fills in its entry."""
+    memset(entry, 0, sizeof(TtlEntry))
+    entry.dot, entry.until, entry.is_creation = dot, deadline, deadline == 0
+    entry.since = entry.written = dot.timestamp
+    entry.basis = dot.timestamp if deadline else 0
+    room[0], room[1] = RECORD_MARK, header
+    cdef uint8_t* end = store_ttl_entry(room + 2 if deadline else _put_dot(room + 2, dot), entry)
+    end[0] = 0
+    return slice_of(room, end + 1 - room)
+
+
+cdef inline bint _is_due(Keyspace keys, int64_t deadline, int64_t now_ms) noexcept nogil:
+    return 0 < deadline <= max(now_ms, keys.tally.next_ms)
 
 
 cdef int get_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice* value) noexcept nogil:
@@ -75,6 +126,7 @@ cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only
     cdef Slice name = slice_of(room, key.size + 1)
     cdef Slice stored
     cdef Entry* e
+    cdef Plain plain
     cdef int found
     if keys.errors.failed:
         return Status.ERR_FAILED
@@ -92,6 +144,10 @@ cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only
     if head_is_plain(stored):
         value[0] = head_plain_value(stored)
         return 1
+    value[0] = stored
+    if stored.size and stored.data[0] == PLAIN_REGISTER | WITH_RECORD and _take_record(value, &plain):
+        value[0] = head_plain_value(value[0])
+        return plain.deadline > keys.clock.now_ms()
     if head_decode(&keys.head, stored) != Status.OK:
         return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
     if head_deadline(&keys.head) and head_expired(&keys.head, keys.clock.now_ms()):
@@ -127,19 +183,20 @@ cdef int _find_plain(
     found = keys.lsm.find(plain.name, plain.key_hash, plain.place.first, &plain.entry, &keys.pin, &stored)
     keys.lsm.set_overwriting(False)
     keys.lsm.set_cached_only(False)
-    plain.form = 0
-    plain.dot.origin = 0
-    plain.dot.timestamp = 0
-    plain.total = 0
-    plain.anew = 0
-    plain.basis = 0
+    plain.form = plain.total = plain.anew = plain.basis = plain.context = plain.deadline = plain.record.size = 0
+    plain.dot = plain.ttl = Dot(0, 0)
     if found < 0 or keys.lsm.cache.attempt.missed:
         return Status.WOULD_BLOCK
     if found == 0:
         return 1
     if stored.size < PLAIN_BYTES:
         return Status.WOULD_BLOCK
-    plain.form = stored.data[0]
+    cdef const uint8_t* start = stored.data
+    plain.form = start[0] & ~WITH_RECORD
+    if start[0] & WITH_RECORD and not (
+        _take_record(&stored, plain) and stored.size >= PLAIN_BYTES and plain.ttl.origin == origin
+    ):
+        return Status.WOULD_BLOCK
     if plain.form == STAMPED_REGISTER:
         # One row, which repeats the register's dot.
         if (
@@ -153,12 +210,8 @@ cdef int _find_plain(
         if stored.data[10] & STAMPED_ROW:
             stored.size -= 8
             plain.basis = load_u64(stored.data + stored.size)
-        # One row that has nothing but a counter, as of its context, and perhaps the floor that it began anew with.
-        if (
-            stored.size < PLAIN_COUNTER_BYTES
-            or stored.data[1] != 1
-            or memcmp(stored.data + 11, stored.data + 19, 8) != 0
-        ):
+        # One row that has nothing but a counter, and perhaps the floor that it began anew with.
+        if stored.size < PLAIN_COUNTER_BYTES or stored.data[1] != 1:
             return Status.WOULD_BLOCK
         if stored.size == ANEW_COUNTER_BYTES and row_flags == 3 and load_u64(stored.data + 43) == 0:
             plain.anew = load_u64(stored.data + 35)
@@ -166,26 +219,25 @@ cdef int _find_plain(
                 return Status.WOULD_BLOCK
         elif stored.size != PLAIN_COUNTER_BYTES or row_flags != 1:
             return Status.WOULD_BLOCK
-        plain.dot.origin = load_u64(stored.data + 2)
-        plain.dot.timestamp = load_u64(stored.data + 19)
-        plain.total = <int64_t>load_u64(stored.data + 27)
+        plain.dot = Dot(load_u64(stored.data + 2), load_u64(stored.data + 19))
+        plain.context, plain.total = load_u64(stored.data + 11), <int64_t>load_u64(stored.data + 27)
+        if plain.context != max(plain.dot.timestamp, plain.ttl.timestamp):
+            return Status.WOULD_BLOCK
     elif plain.form == PLAIN_REGISTER or plain.form == PLAIN_TOMBSTONE:
-        plain.dot.origin = load_u64(stored.data + 1)
-        plain.dot.timestamp = load_u64(stored.data + 9)
+        plain.dot = Dot(load_u64(start + 1), load_u64(start + 9))
+        plain.context = plain.dot.timestamp
     else:
         return Status.WOULD_BLOCK
     return 1 if plain.dot.origin == origin and plain.basis < YIELD_MARK else Status.WOULD_BLOCK
 
 
 cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noexcept nogil:
-    return _set_plain(keys, key, key_hash, value, False)
+    return set_plain(keys, key, key_hash, value, 0, False)
 
 
-cdef int set_absent_quick(Keyspace keys, Slice key, Slice value) noexcept nogil:
-    return _set_plain(keys, key, 0, value, True)
-
-
-cdef inline int _set_plain(Keyspace keys, Slice key, uint64_t key_hash, Slice value, bint if_absent) noexcept nogil:
+cdef int set_plain(
+    Keyspace keys, Slice key, uint64_t key_hash, Slice value, int64_t deadline_ms, bint if_absent
+) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
     cdef Plain plain
     cdef int status = Status.WOULD_BLOCK
@@ -199,6 +251,10 @@ cdef inline int _set_plain(Keyspace keys, Slice key, uint64_t key_hash, Slice va
         status = _find_plain(keys, &plain, room, key, key_hash, keys.own_origin)
     if status != 1 or plain.form == PLAIN_COUNTER or ((if_absent or yields) and plain.form):
         return Status.WOULD_BLOCK
+    if deadline_ms or plain.deadline:
+        if yields or keys.evictions_win(key) or not keys.writes_lifetimes:
+            return Status.WOULD_BLOCK
+        return _set_with_ttl(keys, &plain, value, deadline_ms, may_share_lifetimes(keys, key))
     if yields:
         plain.basis = stamp_basis(keys, plain.name, True) | YIELD_MARK
     # A number takes increments, so it needs a stamp. Other values may survive an eviction.
@@ -206,7 +262,7 @@ cdef inline int _set_plain(Keyspace keys, Slice key, uint64_t key_hash, Slice va
         _stamp_plain(keys, &plain)
     elif plain.basis:
         return Status.WOULD_BLOCK
-    return _write_register(keys, &plain, _next_dot(keys), value, False)
+    return _write_register(keys, &plain, _next_dot(keys), value, False, empty_slice(), empty_slice(), 0)
 
 
 cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil:
@@ -214,11 +270,11 @@ cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogi
     cdef Plain plain
     if keys.yields_in(key) or _find_plain(keys, &plain, room, key, key_hash, keys.own_origin) != 1:
         return Status.WOULD_BLOCK
-    if plain.form == PLAIN_COUNTER or plain.basis:
+    if plain.form == PLAIN_COUNTER or plain.basis or plain.deadline:
         return Status.WOULD_BLOCK
     if plain.form != PLAIN_REGISTER:
         return 0
-    return _write_register(keys, &plain, _next_dot(keys), slice_of(NULL, 0), True)
+    return _write_register(keys, &plain, _next_dot(keys), empty_slice(), True, empty_slice(), empty_slice(), 0)
 
 
 cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noexcept nogil:
@@ -230,7 +286,7 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
     cdef bint yields = change.stamp == ORDERED_STAMP and 0 < change.basis <= change.dot.timestamp
     if (
         change.flags or change.key.data[0] != SPACE_USER or change.previous >= change.dot.timestamp
-        or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1 or reader_left(&r)
+        or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1
         or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE or change.deleted.timestamp
         or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0 and not change.basis))
         or (change.stamp > CHANGE_STAMPED and not yields)
@@ -242,21 +298,73 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
         or plain.dot.timestamp != change.previous or dot_compare(plain.dot, part.over) != 0 or (yields and plain.form)
     ):
         return Status.WOULD_BLOCK
+    if reader_left(&r) or plain.deadline:
+        if change.stamp or part.flags:
+            return Status.WOULD_BLOCK
+        return _join_with_ttl(keys, &plain, change.dot, part.value, r)
     plain.basis = change.basis | (YIELD_MARK if yields else 0)
-    return _write_register(keys, &plain, change.dot, part.value, part.flags == REGISTER_TOMBSTONE)
+    return _write_register(keys, &plain, change.dot, part.value, part.flags != 0, empty_slice(), empty_slice(), 0)
+
+
+cdef inline bint _may_replace_ttl(Keyspace keys, const Plain* plain, int64_t deadline, bint is_born) noexcept nogil:
+    cdef int64_t now_ms = keys.clock.now_ms()
+    if plain.basis or _is_due(keys, plain.deadline, now_ms) or _is_due(keys, deadline, now_ms):
+        return False
+    # With the same deadline a SET keeps the TTL, and an older birth would have to be stored.
+    cdef bint keeps_birth = not is_born and plain.record.size and plain.record.data[1] == BORN_RECORD
+    return 0 < deadline < INT64_MAX and deadline != plain.deadline and not keeps_birth
+
+
+cdef int _set_with_ttl(Keyspace keys, Plain* plain, Slice value, int64_t deadline, bint is_shared) noexcept nogil:
+    """As `_plan_value`."""
+    cdef uint8_t room[RECORD_BYTES_MAX]
+    cdef TtlEntry entry
+    if not _may_replace_ttl(keys, plain, deadline, is_shared):
+        return Status.WOULD_BLOCK
+    cdef Dot dot = _next_dot(keys)
+    cdef Slice record = _store_record(room, BORN_RECORD if is_shared else REGISTER_RECORD, &entry, dot, deadline)
+    cdef int actions = REPLACES_ENTRIES | ADDS_ENTRY | BEGINS_VALUE * is_shared
+    cdef uint64_t stable = 0 if is_shared else stamp_basis(keys, plain.name, False)
+    keys.delta.size = 0
+    if put_expiry(&keys.delta, deadline) or put_lifetime_part(&keys.delta, actions, 0, &entry, stable, 0):
+        return Status.ERR_MEMORY
+    return _write_register(keys, plain, dot, value, False, record, buffer_slice(&keys.delta), deadline)
+
+
+cdef int _join_with_ttl(Keyspace keys, Plain* plain, Dot dot, Slice value, Reader r) noexcept nogil:
+    """`r`: the parts behind the register, if they are those of `_set_with_ttl`."""
+    cdef uint8_t room[RECORD_BYTES_MAX]
+    cdef Slice tail = slice_of(r.at, reader_left(&r))
+    cdef Part expiry, part
+    cdef TtlEntry entry
+    if part_next(&r, &expiry) != 1 or expiry.tag != PART_EXPIRY or part_next(&r, &part) != 1 or reader_left(&r):
+        return Status.WOULD_BLOCK
+    if part.tag != PART_LIFETIME or part.flags & ~BEGINS_VALUE != REPLACES_ENTRIES | ADDS_ENTRY:
+        return Status.WOULD_BLOCK
+    cdef bint is_born = part.flags & BEGINS_VALUE
+    if part.after or part.dot_count or not _may_replace_ttl(keys, plain, expiry.deadline, is_born):
+        return Status.WOULD_BLOCK
+    cdef Slice record = _store_record(room, BORN_RECORD if is_born else REGISTER_RECORD, &entry, dot, expiry.deadline)
+    if part.value.size < record.size - 3 or memcmp(part.value.data, record.data + 2, record.size - 3) != 0:
+        return Status.WOULD_BLOCK
+    return _write_register(keys, plain, dot, value, False, record, tail, expiry.deadline)
 
 
 cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
-    cdef uint8_t head[ANEW_COUNTER_BYTES + 8]
+    cdef uint8_t stored[RECORD_BYTES_MAX + ANEW_COUNTER_BYTES + 8]
     cdef uint8_t part[COUNTER_PART + ANEW_PART]
     cdef size_t head_size = PLAIN_COUNTER_BYTES
     cdef size_t part_size = COUNTER_PART
     cdef Plain plain
+    cdef TtlEntry creation
+    cdef uint64_t stable
     cdef Dot dot
     if keys.yields_in(key) or _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1:
         return Status.WOULD_BLOCK
-    if plain.form not in (PLAIN_COUNTER, 0) or (plain.form == 0 and shares_lifetimes(keys, key)):
+    if plain.form not in (PLAIN_COUNTER, 0):
+        return Status.WOULD_BLOCK
+    if plain.deadline and _is_due(keys, plain.deadline, keys.clock.now_ms()):
         return Status.WOULD_BLOCK
     if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
         return Status.WOULD_BLOCK
@@ -271,14 +379,23 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
         keys.clock.tick()
         part_size += ANEW_PART
     dot.timestamp = keys.clock.tick()
+    if _is_due(keys, plain.deadline, dot.timestamp >> 16):
+        return Status.WOULD_BLOCK   # the clock is ahead, or has just passed the expiry
+    keys.delta.size = 0
+    if plain.form == 0 and may_share_lifetimes(keys, key):
+        # As `_plan_creation`.
+        plain.record = _store_record(&stored[1], COUNTER_RECORD, &creation, dot, 0)
+        stable = stamp_basis(keys, plain.name, False)
+        if put_lifetime_part(&keys.delta, REPLACES_ENTRIES | ADDS_ENTRY, 0, &creation, stable, 0) < 0:
+            return Status.ERR_MEMORY
+    else:
+        _put_piece(&stored[1], plain.record)
+    stored[0] = PLAIN_COUNTER | WITH_RECORD * (plain.record.size != 0)
+    cdef uint8_t* head = &stored[plain.record.size]     # so that its row has the usual offsets
     if part_size > COUNTER_PART:
         plain.anew = dot.timestamp - 1
-        part[COUNTER_PART] = <uint8_t>PART_FLOORS
-        part[COUNTER_PART + 1] = 1
-        store_u64(&part[COUNTER_PART + 2], dot.origin)
-        store_u64(&part[COUNTER_PART + 10], plain.anew)
-        store_u64(&part[COUNTER_PART + 18], 0)
-    head[0] = <uint8_t>PLAIN_COUNTER
+        part[COUNTER_PART], part[COUNTER_PART + 1] = PART_FLOORS, 1
+        store_u64(_put_dot(&part[COUNTER_PART + 2], Dot(dot.origin, plain.anew)), 0)
     head[1] = 1
     store_u64(&head[2], dot.origin)
     head[10] = 3 if plain.anew else 1
@@ -296,9 +413,11 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
         head_size += 8
     part[0] = <uint8_t>PART_COUNTER
     store_u64(&part[1], <uint64_t>result[0])
-    return _write_plain(
-        keys, &plain, dot, slice_of(head, head_size), slice_of(part, part_size), slice_of(NULL, 0), True
+    cdef Update update = Update(
+        dot, slice_of(stored, plain.record.size + head_size), slice_of(part, part_size), empty_slice(),
+        buffer_slice(&keys.delta), plain_item(dot, result, plain.ttl, plain.deadline, plain.place), plain.deadline,
     )
+    return _write_plain(keys, &plain, &update)
 
 
 cdef inline void _stamp_plain(Keyspace keys, Plain* plain) noexcept nogil:
@@ -310,8 +429,11 @@ cdef inline Dot _next_dot(Keyspace keys) noexcept nogil:
     return Dot(keys.own_origin, keys.clock.tick())
 
 
-cdef int _write_register(Keyspace keys, Plain* plain, Dot dot, Slice value, bint tombstone) noexcept nogil:
-    cdef uint8_t head[STAMPED_BYTES + RANK_BYTES + SHORT_VALUE]
+cdef int _write_register(
+    Keyspace keys, Plain* plain, Dot dot, Slice value, bint tombstone, Slice record, Slice tail, int64_t deadline
+) noexcept nogil:
+    """The last three belong to a TTL: the head's record, and the parts behind the register."""
+    cdef uint8_t head[STAMPED_BYTES + RECORD_BYTES_MAX + SHORT_VALUE]
     cdef size_t head_size = PLAIN_BYTES
     cdef uint64_t mark = plain.basis & YIELD_MARK
     cdef uint8_t part[REGISTER_HEAD + 3]
@@ -324,34 +446,35 @@ cdef int _write_register(Keyspace keys, Plain* plain, Dot dot, Slice value, bint
             store_u64(&head[head_size], plain.basis)
             head[head_size + 8] = 0
             head_size += RANK_BYTES
-            keys.lsm.format_version = max(keys.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
         head[head_size], head[head_size + 9] = 1, STAMPED_ROW
         store_u64(&head[head_size + 1], dot.origin)
         store_u64(&head[head_size + 10], dot.timestamp)
         store_u64(&head[head_size + 18], plain.basis)
         head_size += STAMPED_BYTES - PLAIN_BYTES
-    if value.size:
-        memcpy(&head[head_size], value.data, value.size)
+    elif record.size:
+        head[0] |= WITH_RECORD
+        head_size = _put_piece(&head[head_size], record) - head
+    _put_piece(&head[head_size], value)
     part[0] = <uint8_t>PART_REGISTER
     part[1] = <uint8_t>(REGISTER_TOMBSTONE if tombstone else 0)
-    _put_varint(_put_dot(&part[2], plain.dot), value.size)
-    return _write_plain(
-        keys, plain,
-        dot,
-        slice_of(head, head_size + value.size),
-        slice_of(part, REGISTER_HEAD + _varint_size(value.size)),
-        value,
-        not tombstone,
+    cdef size_t part_size = REGISTER_HEAD + store_varint(_put_dot(&part[2], plain.dot), value.size)
+    cdef Update update = Update(
+        dot, slice_of(head, head_size + value.size), slice_of(part, part_size), value, tail,
+        no_sum() if tombstone else plain_item(dot, NULL, dot, deadline, plain.place), deadline,
     )
+    return _write_plain(keys, plain, &update)
 
 
 # What delta_begin, a part, merge_change and add_change come to: 1 or an error.
-cdef int _write_plain(
-    Keyspace keys, Plain* plain, Dot dot, Slice head, Slice part, Slice value, bint live
-) noexcept nogil:
+cdef int _write_plain(Keyspace keys, Plain* plain, const Update* update) noexcept nogil:
     cdef Buffer* group = &keys.log.group
-    cdef size_t size = CHANGE_HEAD + _varint_size(plain.name.size) + plain.name.size + part.size + value.size
+    cdef Dot dot = update.dot
+    cdef size_t size = CHANGE_HEAD + (1 if plain.name.size < 0x80 else 2) + plain.name.size
+    size += update.part.size + update.value.size + update.tail.size
+    cdef bint live = update.head.data[0] != PLAIN_TOMBSTONE
     cdef bint live_before = plain.form != 0 and plain.form != PLAIN_TOMBSTONE
+    cdef Slice key = slice_of(plain.name.data + 1, plain.name.size - 1)
+    cdef uint64_t created
     cdef uint8_t* at
     cdef int status
     if plain.basis:
@@ -372,36 +495,38 @@ cdef int _write_plain(
     status = keys.log.reserve(size)
     if status < 0:
         return status
-    status = memtable_put_at(keys.lsm.active, plain.entry, plain.key_hash, plain.name, head)
+    status = memtable_put_at(keys.lsm.active, plain.entry, plain.key_hash, plain.name, update.head)
     if status < 0:
         return status
-    keys.lsm.bytes_put += plain.name.size + head.size
+    keys.lsm.bytes_put += plain.name.size + update.head.size
+    if update.tail.size or plain.basis & YIELD_MARK:
+        keys.lsm.format_version = max(keys.lsm.format_version, <int>YIELDING_MANIFEST_VERSION)
+    if update.deadline != plain.deadline:
+        created = 0 if live_before or dot.origin != keys.own_origin else dot.timestamp
+        if (status := index_expiry(keys, key, plain.deadline, update.deadline, created)) < 0:
+            return keys.errors.fail(status)
     # The group: the frame's kind, then the length and the bytes of each change.
     at = group.data + group.size
     if group.size == 0:
         at[0] = <uint8_t>FRAME_CHANGES
         at += 1
-    at = _put_varint(at, size)
+    at += store_varint(at, size)
     at[0] = ORDERED_STAMP if plain.basis & YIELD_MARK else <int>CHANGE_STAMPED if plain.basis else 0
     at = _put_dot(at + 1, dot)
-    store_u64(at, plain.dot.timestamp)
-    at = _put_varint(at + 8, plain.name.size)
-    memcpy(at, plain.name.data, plain.name.size)
-    at += plain.name.size
+    store_u64(at, plain.context)
+    at = _put_piece(at + 8 + store_varint(at + 8, plain.name.size), plain.name)
     if plain.basis:
         store_u64(at, plain.basis & ~YIELD_MARK)
-        at = _put_varint(at + 8, 0)
-    memcpy(at, part.data, part.size)
-    at += part.size
-    # memcpy takes no NULL, not even for no bytes.
-    if value.size:
-        memcpy(at, value.data, value.size)
-    group.size = at + value.size - group.data
+        at[8] = 0
+        at += STAMP_BYTES
+    group.size = _put_piece(_put_piece(_put_piece(at, update.part), update.value), update.tail) - group.data
 
-    _replace_item(keys, plain, dot, head, <int>live - <int>live_before)
+    cdef const int64_t* total = &plain.total if plain.form == PLAIN_COUNTER else NULL
+    cdef Sum before = plain_item(plain.dot, total, plain.ttl, plain.deadline, plain.place) if live_before else no_sum()
+    keys.replace_head(key, plain.leaf, before, update.item, <int>live - <int>live_before)
     keys.user_change_count += 1
     if keys.changes.consumers != NULL:
-        _record_plain(keys, plain, dot, value.size, KEY_LIVE * live | KEY_WAS_LIVE * live_before)
+        _record_plain(keys, key, update, KEY_LIVE * live | KEY_WAS_LIVE * live_before)
     if dot.origin == keys.own_origin:
         keys.local_changes += 1
     else:
@@ -413,24 +538,9 @@ cdef int _write_plain(
     return status if status < 0 else 1
 
 
-cdef void _record_plain(Keyspace keys, const Plain* plain, Dot dot, size_t size, uint32_t flags) noexcept nogil:
+cdef void _record_plain(Keyspace keys, Slice key, const Update* update, uint32_t flags) noexcept nogil:
+    flags |= KEY_OWN * (update.dot.origin == keys.own_origin)
     cdef KeyChange record = KeyChange(
-        keys.log.wal.end, dot.timestamp, 0, 0, 0, size, 0, flags | KEY_OWN * (dot.origin == keys.own_origin)
+        keys.log.wal.end, update.dot.timestamp, update.deadline, 0, 0, update.value.size, 0, flags
     )
-    keys.changes.append(slice_of(plain.name.data + 1, plain.name.size - 1), &record)
-
-
-cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head, int live_change) noexcept nogil:
-    """The key's part of the digest: out with what it was, in with what it is."""
-    cdef DigestKey place = plain.place
-    cdef Sum before = no_sum()
-    cdef Sum after = no_sum()
-    if plain.form == PLAIN_REGISTER:
-        before = register_item(plain.dot, place)
-    elif plain.form == PLAIN_COUNTER:
-        before = counter_item(plain.dot, <uint64_t>plain.total, place)
-    if head.data[0] == PLAIN_REGISTER or head.data[0] == STAMPED_REGISTER or head.data[0] == ORDERED_REGISTER:
-        after = register_item(dot, place)
-    elif head.data[0] == PLAIN_COUNTER:
-        after = counter_item(dot, load_u64(head.data + 27), place)
-    keys.replace_head(slice_of(plain.name.data + 1, plain.name.size - 1), plain.leaf, before, after, live_change)
+    keys.changes.append(key, &record)

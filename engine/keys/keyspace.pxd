@@ -90,13 +90,7 @@ cdef struct Notes:
     Buffer taken           # one after the other
     bint wanted            # whether anybody keeps them
     unsigned long long left_out
-    # For the change that is being joined: whether it removes something at a deadline that was taken away or moved here,
-    # and what stood there of each kind: how many elements, and their contents, one after the other.
-    bint moved
-    unsigned long long counts[KIND_LAST + 1]
-    size_t ends[KIND_LAST + 1]
-    Buffer standing
-    Buffer losers          # of that change; see `DataType.mark_losers`
+    Buffer losers          # of the change that is being joined; see `DataType.mark_losers`
     int losers_kind
 
 
@@ -305,7 +299,6 @@ cdef class Keyspace:
     # Hints that an operation on a user's key follows soon; see Lsm.prefetch.
     cdef uint64_t prefetch(self, Slice key) noexcept nogil
     cdef void prefetch_entry(self, uint64_t key_hash) noexcept nogil
-    cdef Slice loaded_key(self) noexcept nogil
     cdef int load_element(self, int kind, Slice name) noexcept nogil  # into `element`; of the loaded key
     # The cursor of the loaded key's elements of a kind. OK, or an error; walk_free is due in either case.
     cdef int walk_elements(self, int kind, Walk* walk) noexcept nogil
@@ -320,6 +313,9 @@ cdef class Keyspace:
     cdef int kind_of(self, Slice key, Head* head) noexcept nogil  # of any decoded head, field TTLs applied
     # As op_get, of a decoded head that hasn't expired. One with bit writes must be the loaded key's.
     cdef int show_string(self, const Head* head, Slice* value) noexcept nogil
+
+    cdef inline Slice loaded_key(self) noexcept nogil:
+        return slice_of(self.key.data + 1, self.key.size - 1)
 
     cdef inline const Vector* key_horizon(self) noexcept nogil:
         """The loaded key's horizon, also where that is not part of its context."""

@@ -151,9 +151,6 @@ cdef class Keyspace:
             head.has_register and not head.tombstone, head.dot, head.value, head.rows, head.size, self.text, value
         )
 
-    cdef Slice loaded_key(self) noexcept nogil:
-        return slice_of(self.key.data + 1, self.key.size - 1)
-
     cdef int load_element(self, int kind, Slice name) noexcept nogil:
         cdef int found = find_element(
             self.lsm, self.loaded_key(), &self.head, kind, name, &self.element_key, &self.element_pin, &self.element
@@ -207,7 +204,6 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.head_changes)
     action(&keys.sizes.unmeasured)
     action(&keys.notes.taken)
-    action(&keys.notes.standing)
     action(&keys.notes.losers)
     action(&keys.order.order_key)
     action(&keys.order.rank_entry)

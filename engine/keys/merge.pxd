@@ -21,9 +21,9 @@ cdef bint lacks_base(Keyspace keys, const Change* change) noexcept nogil
 # Where an `Attempt` may miss, so may the merge: see `undoable_end`. Any other error leaves the store failed.
 cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil
 cdef int apply_change(Keyspace keys, Slice body) noexcept nogil  # load, guard, merge; no logging
-# Move the loaded key in the index of expiries, from and to Unix ms; 0: no deadline.
+# Move a user's key in the index of expiries, from and to Unix ms; 0: no deadline.
 # `created`: the timestamp of the update, if this store is creating the key with that TTL; otherwise 0.
-cdef int index_expiry(Keyspace keys, int64_t before, int64_t after, uint64_t created) noexcept nogil
+cdef int index_expiry(Keyspace keys, Slice key, int64_t before, int64_t after, uint64_t created) noexcept nogil
 # Whether the merge of a change into the loaded key may read more than its head.
 cdef bint merge_may_read(Keyspace keys, const Change* change) noexcept nogil
 # As `merge_change`, for a caller that rolls its atomic group back after any error. The store does not fail.

@@ -17,21 +17,21 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, SPACE_USER, TTL_EVICTED, Collection, Head, Replacement, Row, Sum,
-    TtlEntry, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
-    head_decode, head_encode, head_evicted, head_find, head_kind, head_partial_deadline, head_row, head_write_dot,
-    put_expiry_key, reset_row, rows_insert_at,
+    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_STRING, SPACE_USER, TTL_EVICTED, Collection, Head, Replacement,
+    Row, Sum, TtlEntry, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
+    head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind, head_partial_deadline,
+    head_row, head_string_live, head_ttl_dot, head_write_dot, put_expiry_key, reset_row, rows_insert_at,
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
 from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, KEEPS_TTL, REPLACES_ENTRIES, add_ttl_entry, get_ttl_entry, lost_late_write,
-    remove_ttl_entries, resolve_lifetime, reveal_string,
+    ADDS_ENTRY, BEGINS_VALUE, EMPTIES_KEY, KEEPS_TTL, REPLACES_ENTRIES, add_ttl_entry, advance_creation, get_ttl_entry,
+    lost_late_write, newest_added, remove_ttl_entries, resolve_lifetime, reveal_string,
 )
 from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.conflicts cimport (
-    RULE_EXPIRY, RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_expiry_times, note_kinds,
-    note_register, note_standing, note_whole, written_in,
+    RULE_EXPIRY, RULE_REPLACE, Written, kinds_alive, note_expiry_times, note_kinds, note_register, note_whole,
+    written_in,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport (
@@ -69,6 +69,14 @@ cdef enum:
     LIFETIMES_MANIFEST_VERSION = 5
     RECENT_KINDS_MANIFEST_VERSION = 4
     PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
+
+
+cdef struct Ended:
+    # A renewed key that a change ends. Its note is taken back unless the change removes any of its content.
+    int kind                # 0: there is no note
+    size_t noted            # the size of the notes before
+    uint64_t checksum       # of its elements before
+    bint has_lost
 
 
 cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil:
@@ -163,7 +171,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
     cdef int64_t partial_before = head_partial_deadline(&keys.head)
-    cdef int alive_before = kinds_alive(&keys.head)
+    cdef bint was_mixed = _has_several_kinds(&keys.head)
     cdef bint known, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
     cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
@@ -175,7 +183,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if keys.head.pack.kind and own_pack(keys) < 0:
         return Status.ERR_MEMORY
     keys.sizes.growth = keys.sizes.cleared = 0
-    if deadline_before:
+    if 0 < deadline_before <= keys.tally.next_ms:
         tally_head(keys, -1)
     cdef bint hid_elements = head_count(&keys.head, KIND_HIDDEN) != 0
     if hid_elements:
@@ -214,9 +222,9 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
             return Status.ERR_MEMORY
         if row.context < change.dot.timestamp:
             row.context = change.dot.timestamp
-    if kinds_alive(&keys.head) > 1:
-        known = alive_before > 1 and head_kind(&keys.head) == kind_before
-        keys.conflicts_type += alive_before <= 1
+    if _has_several_kinds(&keys.head):
+        known = was_mixed and head_kind(&keys.head) == kind_before
+        keys.conflicts_type += not was_mixed
         status = note_kinds(&keys.notes, keys, keys.clock.now_ms(), change, known)
         if status < 0:
             return status
@@ -229,7 +237,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         if deadline_before and kind_before and not evicted:
             _count_expired(keys, deadline_before)
     status = _find_field_deadline(keys) if keys.order.earliest_removed else Status.OK
-    if head_deadline(&keys.head):
+    if 0 < head_deadline(&keys.head) <= keys.tally.next_ms:
         tally_head(keys, 1)
     if not kind_before and change.dot.origin == keys.own_origin and not change.flags & CHANGE_FULL_STATE:
         created = change.dot.timestamp
@@ -239,6 +247,10 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if status >= 0 and partial != partial_before and keys.key.data[0] == SPACE_USER:
         status = _move_expiry(keys, partial_before, partial, head_deadline(&keys.head), 0)
     return status
+
+
+cdef inline bint _has_several_kinds(const Head* head) noexcept nogil:
+    return head.collection_count and head.collection_count + head_string_live(head) > 1 and kinds_alive(head) > 1
 
 
 cdef inline void _prepare_join(Head* head) noexcept nogil:
@@ -315,17 +327,18 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef size_t i
     cdef Written stood
     cdef Written came
+    cdef Ended ended
     cdef const uint8_t* start
     cdef bint own = change.dot.origin == keys.own_origin, first_element = True
     cdef uint64_t overwritten = overwritten_at(&keys.head), rank = change.basis if change.stamp & STAMP_YIELDS else 0
     seen.rows = NULL
-    seen.own = change.dot
-    keys.notes.moved = False
+    seen.own, ended.kind = change.dot, 0
     while True:
         start = r.at
         status = part_next(&r, &part)
-        if status == 0 and keys.notes.moved:
-            return note_expired(&keys.notes, buffer_slice(&keys.key), keys.clock.now_ms(), &keys.head, change.dot)
+        if status == 0 and ended.kind and not ended.has_lost:
+            if ended.kind != KIND_STRING or head_string_live(&keys.head):
+                keys.notes.taken.size = ended.noted
         if status <= 0:
             return status
         seen.dots = part.dots
@@ -375,15 +388,18 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                     return Status.ERR_MEMORY
                 held.seen = max(held.seen, dot.timestamp)
         elif part.tag == PART_DEADLINE_OVER:
-            status = Status.OK if own else note_standing(&keys.notes, keys, part.over, keys.clock.now_ms())
+            status = Status.OK if own else _note_renewed_key(keys, change.dot, part.over, &ended)
             if status >= 0 and not _has_lifetime_part(r):
                 status = join_expiry(&keys.head, part.over, 0)
         elif part.tag == PART_CLEAR and part.kind == 1 << KIND_HIDDEN:
             status = _clear_hidden(keys, seen)
         elif part.tag == PART_CLEAR:
-            status = clear_kinds(&keys.notes, keys, part.kind, &seen, keys.clock.now_ms(), change.dot)
+            status = sweep_kinds(keys, part.kind, &seen, NULL)
+            ended.has_lost = ended.kind and ended.checksum != keys.head.sum.low
         elif part.tag == PART_ELEMENT:
             status = 0
+            if part.flags and keys.head.record.count:
+                advance_creation(&keys.head, change.dot, False)
             if first_element and part.floor_count and not part.flags:
                 status = defer_resets(keys, part.kind, start, &r, change.dot)
             choose_packing(keys, part.kind, change.parts.size)
@@ -405,6 +421,18 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = defeat_yielding(keys, &keys.head, overwritten, overwritten_at(&keys.head))
         if status < 0:
             return status
+
+
+cdef int _note_renewed_key(Keyspace keys, Dot removal, Dot ttl, Ended* ended) noexcept nogil:
+    """Before the removal of a key whose `ttl` has passed elsewhere: note its content if this store has a renewal."""
+    cdef const Head* head = &keys.head
+    if not keys.notes.wanted or dot_compare(head_ttl_dot(head), ttl) <= 0 or head_expired(head, keys.clock.now_ms()):
+        return Status.OK
+    ended[0] = Ended(head_kind(head), keys.notes.taken.size, head.sum.low, False)
+    cdef Dot newest = newest_added(head)
+    if head.has_register and not head.tombstone and dot_compare(head.dot, newest) > 0:
+        newest = head.dot
+    return note_whole(keys, RULE_EXPIRY, removal, newest) if ended.kind else Status.OK
 
 
 cdef inline Row _row_of_total(const Change* change, const Part* part) noexcept nogil:
@@ -456,10 +484,10 @@ cdef int _clear_hidden(Keyspace keys, Seen seen) noexcept nogil:
 
 cdef bint _has_lifetime_part(Reader parts) noexcept nogil:
     cdef Part part
-    while part_next(&parts, &part) == 1:
-        if part.tag == PART_LIFETIME:
-            return True
-    return False
+    while reader_left(&parts) and parts.at[0] != PART_LIFETIME:
+        if part_next(&parts, &part) != 1:
+            return False
+    return reader_left(&parts) != 0
 
 
 cdef int _delta_lifetime(Keyspace keys, const Change* change, const Part* part, uint64_t birth) noexcept nogil:
@@ -476,14 +504,18 @@ cdef int _delta_lifetime(Keyspace keys, const Change* change, const Part* part, 
         get_ttl_entry(&r, &entry, change.dot)
     # The writer cannot list the stable entries that it has collected, and that this store may still hold.
     cdef uint64_t stable = change.dot.timestamp - get_varint(&r) if reader_left(&r) else 0
-    for i in range(head.record.count, 0, -1):
+    for i in range(head.record.count if stable else 0, 0, -1):
         if head.record.entries[i - 1].dot.timestamp <= stable:
             remove_ttl_entries(head, head.record.entries[i - 1].dot)
-    if part.flags & (REPLACES_ENTRIES | ADDS_ENTRY):
+    if part.flags & (REPLACES_ENTRIES | ADDS_ENTRY | EMPTIES_KEY):
         remove_ttl_entries(head, change.dot, not part.flags & REPLACES_ENTRIES)
+    if part.flags & EMPTIES_KEY:
+        advance_creation(head, change.dot, True)
     for i in range(part.dot_count):
         seen = dot_at(part.dots, i)
-        remove_ttl_entries(head, seen)
+        remove_ttl_entries(head, seen, part.flags & EMPTIES_KEY)
+        if part.flags & EMPTIES_KEY:
+            advance_creation(head, seen, True)
         if head.has_expiry and dot_compare(head.expiry_dot, seen) == 0 and join_expiry(head, seen, 0) < 0:
             return Status.ERR_MEMORY
     if not part.flags & ADDS_ENTRY or 0 < change.basis < head.deleted.timestamp:
@@ -683,21 +715,18 @@ cdef int _find_field_deadline(Keyspace keys) noexcept nogil:
 
 cdef int _move_expiry(Keyspace keys, int64_t before, int64_t after, int64_t other, uint64_t created) noexcept nogil:
     """A key is indexed under its own expiry time and under its parts' earliest. Equal times share one entry."""
-    return index_expiry(keys, 0 if before == other else before, after, created)
+    return index_expiry(keys, keys.loaded_key(), 0 if before == other else before, after, created)
 
 
-cdef int index_expiry(Keyspace keys, int64_t before, int64_t after, uint64_t created) noexcept nogil:
+cdef int index_expiry(Keyspace keys, Slice key, int64_t before, int64_t after, uint64_t created) noexcept nogil:
     cdef uint8_t stamp[8]
     cdef int status = Status.OK
     if before:
-        status = put_expiry_key(&keys.expiry_key, before, keys.loaded_key())
-        if status == 0:
-            status = keys.lsm.remove(buffer_slice(&keys.expiry_key))
+        status = put_expiry_key(&keys.expiry_key, before, key) or keys.lsm.remove(buffer_slice(&keys.expiry_key))
     if status >= 0 and after:
-        status = put_expiry_key(&keys.expiry_key, after, keys.loaded_key())
-        if status == 0:
-            store_u64(stamp, created)
-            status = keys.lsm.put(buffer_slice(&keys.expiry_key), slice_of(stamp, 8 if created else 0))
+        store_u64(stamp, created)
+        status = put_expiry_key(&keys.expiry_key, after, key)
+        status = status or keys.lsm.put(buffer_slice(&keys.expiry_key), slice_of(stamp, 8 if created else 0))
         keys.next_deadline = min(keys.next_deadline, after)
         keys.first_deadline = min(keys.first_deadline, after)
     return status

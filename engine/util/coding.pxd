@@ -131,8 +131,8 @@ cdef inline int put_bytes(Buffer* b, const void* data, size_t size) noexcept nog
 cdef inline int put_u8(Buffer* b, uint8_t value) noexcept nogil:
     if buffer_reserve(b, 1) < 0:
         return -1
-    b.data[b.size] = value
     b.size += 1
+    b.data[b.size - 1] = value
     return 0
 
 
@@ -174,8 +174,8 @@ cdef inline int put_u32(Buffer* b, uint32_t value) noexcept nogil:
 cdef inline int put_u64(Buffer* b, uint64_t value) noexcept nogil:
     if buffer_reserve(b, 8) < 0:
         return -1
-    store_u64(b.data + b.size, value)
-    b.size += 8
+    b.size += 8     # first, because the compiler must assume that the bytes overwrite it
+    store_u64(b.data + b.size - 8, value)
     return 0
 
 
@@ -194,12 +194,7 @@ cdef inline int put_varint(Buffer* b, uint64_t value) noexcept nogil:
     """LEB128, 1 to 10 bytes."""
     if buffer_reserve(b, 10) < 0:
         return -1
-    while value >= 0x80:
-        b.data[b.size] = <uint8_t>(value | 0x80)
-        b.size += 1
-        value >>= 7
-    b.data[b.size] = <uint8_t>value
-    b.size += 1
+    b.size += store_varint(b.data + b.size, value)
     return 0
 
 
@@ -263,20 +258,17 @@ cdef inline uint64_t get_u64(Reader* r) noexcept nogil:
 
 
 cdef inline uint64_t get_varint(Reader* r) noexcept nogil:
-    cdef uint64_t value = 0
+    cdef const uint8_t* at = r.at
+    cdef uint64_t byte, value = 0
     cdef int shift = 0
-    cdef uint8_t byte
-    while shift < 64:
-        if r.failed or r.at >= r.end:
-            r.failed = True
-            return 0
-        byte = r.at[0]
-        r.at += 1
-        if shift == 63 and byte > 1:
-            r.failed = True
-            return 0
-        value |= (<uint64_t>(byte & 0x7f)) << shift
+    while not r.failed and at < r.end and shift < 64:
+        byte = at[0]
+        value |= (byte & 0x7f) << shift
+        at += 1
         if byte < 0x80:
+            if shift == 63 and byte > 1:
+                break
+            r.at = at
             return value
         shift += 7
     r.failed = True

@@ -31,7 +31,7 @@ class Entry:
     """`until` is infinite for PERSIST, and 0 unless the entry sets a TTL. `role` is then creation, run, or empty.
 
     The writes of a run's region from `joined` on belong to the creation at `basis`. `written` dates the newest that is
-    no increment.
+    no increment. `is_first`: a TTL that the key's creator may miss.
     """
 
     until: float = 0
@@ -43,11 +43,15 @@ class Entry:
     follows_writes: bool = False
     joined: Time = NEVER
     written: Time = START
+    is_first: bool = False
 
 
 @dataclass(eq=False, slots=True)
 class Update:
-    """`action` is set, delete, count, add, or empty if it writes nothing. `total`: when a count's total began."""
+    """`action` is set, delete, count, add, or empty if it writes nothing. `total`: when a count's total began.
+
+    `empties` has the creations whose key it has emptied, each with the last update that it knew of the creator.
+    """
 
     region: int
     time: Time
@@ -57,6 +61,8 @@ class Update:
     removes: set[Update] = field(default_factory=set)
     entry: Entry | None = None
     replaces: set[Update] = field(default_factory=set)
+    empties: dict[Update, Time] = field(default_factory=dict)
+    joins: set[Update] = field(default_factory=set)
     born: Time = START
     keeps_ttl: bool = False
     is_stable: bool = False
@@ -113,13 +119,18 @@ class View:
 
         has_register = self.register in self.writes
         self.runs = [each for each in self.entries if each.entry.role == "run"]
-        stale = [each for each in self.entries if each not in self.runs and each.is_stale(born, has_register)]
-        fresh = [each for each in self.entries if each not in self.runs and each not in stale]
+        void = [each for each in self.entries if self._is_void(each)]
+        spans = [
+            each for each in self.entries if each not in self.runs and (each not in void or each.entry.cut > START)
+        ]
+        stale = [each for each in spans if each.is_stale(born, has_register)]
+        fresh = [each for each in spans if each not in stale]
         first = min(fresh, key=_since, default=None)
         start = max(born, first.entry.since) if first and (born == self.born or first.entry.cut > born) else born
         old = last_lifetime(stale, Lifetime()) if stale else Lifetime()
         old_cut = min(old.end if START < old.end <= start else old.cut, start)
-        permanent = [each for each in fresh if each.entry.role == "creation" and not _is_renewed(each.entry, fresh)]
+        created = [each for each in fresh if each.entry.role == "creation" and each not in void]
+        permanent = [each for each in created if not _is_renewed(each.entry, fresh)]
         self.life = life = last_lifetime(fresh, Lifetime(since=born, cut=old_cut), permanent)
         self.creations = {each.time: each.region for each in self.entries if each.entry.role == "creation"}
         self.outlasted, self.outlasted_survivors = _outlasted(fresh, stale, life)
@@ -137,11 +148,22 @@ class View:
         self.unhidden = [each for each in self.writes if self.written_at(each) >= life.cut]
         self.shown = [] if self.has_expired else sorted(self.unhidden, key=_time)
 
+    def _is_void(self, creation: Update) -> bool:
+        """Whether the key was emptied, and no write that belongs to the creation has survived that."""
+        seen = max((each.empties[creation] for each in self.updates if creation in each.empties), default=None)
+        if seen is None or any(run.entry.joined < NEVER and run.entry.basis == creation.time for run in self.runs):
+            return False
+        own = [each for each in self.updates if each.region == creation.region]
+        counts = any(each.action == "count" and each in self.writes for each in own)
+        return not counts and not any(each.action == "add" and each.time > seen for each in own)
+
     def _admit_late_writes(self, newest: Time, spare: float) -> None:
         life = self.life
         runs = [each for each in self.runs if each.time >= life.end]
         spare = max([spare, *(each.entry.spare for each in runs)])
-        end_too = runs and all(each.entry.written < life.end for each in runs)
+        is_first = any(each.entry.is_first and each.entry.until == life.deadline for each in self.entries)
+        is_string = not any(each.action == "add" for each in self.updates)
+        end_too = (runs or (is_first and is_string)) and all(each.entry.written < life.end for each in runs)
         if life.deadline and newest >= life.end and ((spare, 0) > newest or not end_too):
             life.cut = life.since = life.end
             life.deadline, life.spare, self.is_late = spare if (spare, 0) > newest else 0, 0, True
@@ -153,7 +175,7 @@ class View:
 
     def permanent_from(self, region: int) -> Time:
         """From when on a region's writes belong to a creation."""
-        created = (time for time, creator in self.creations.items() if creator == region)
+        created = (time for time, creator in self.creations.items() if creator >> 16 == region >> 16)
         runs = (each.entry for each in self.runs if each.region == region)
         return min([NEVER, *created, *(run.joined for run in runs if run.basis in self.creations)])
 
@@ -214,7 +236,7 @@ def _time(update: Update) -> Time:
 
 
 class Replica:
-    """One region. It takes SET, INCRBY, SADD, SREM, HSET, HDEL, DEL, PEXPIRE and PERSIST."""
+    """One region, named by an origin. It takes SET, INCRBY, SADD, SREM, HSET, HDEL, DEL, PEXPIRE and PERSIST."""
 
     def __init__(self, region: int) -> None:
         self.region, self.updates = region, set()
@@ -240,6 +262,10 @@ class Replica:
         follows = bool(last) and (last not in view.entries or not last.entry.until or last.entry.follows_writes)
         spare = spare if spare > until else 0
         update.entry = Entry(until, since, entry.cut, entry.basis, spare, "", follows)
+        unstable = [each for each in view.entries if not each.is_stable and until < inf]
+        update.entry.is_first = any(
+            each.entry.is_first or (each.entry.role == "creation" and each.region != self.region) for each in unstable
+        )
         update.replaces = set(view.entries)
 
     def _pexpire(self, view, update, entry, milliseconds, condition=""):
@@ -274,9 +300,14 @@ class Replica:
         update.action, update.removes = "delete", set(view.writes)
         if view.deadline != inf and not _takes_updates(view):
             update.replaces, update.born = set(view.entries), update.time
-        elif view.deadline == inf and view.creations and not any(each.entry.until for each in view.entries):
-            update.replaces = set(view.entries)
-            update.entry = replace(entry, since=view.life.since) if entry.cut > START else None
+        else:
+            self._empty(view, update)
+
+    def _empty(self, view, update):
+        if view.deadline == inf and view.creations:
+            update.replaces = set(view.runs)
+            for creation in (each for each in view.entries if each.entry.role == "creation"):
+                update.empties[creation] = max(each.time for each in self.updates if each.region == creation.region)
 
     def _add(self, view, update, entry):
         """What every write of an element or increment does to the TTL."""
@@ -299,13 +330,12 @@ class Replica:
         if has_ttl:
             bases = [each.time for each in view.entries if each.entry.until]
         else:
-            counts = update.action == "count"
-            bases = [time for time, creator in view.creations.items() if counts or creator != self.region]
+            bases = [time for time, creator in view.creations.items() if creator != self.region]
             bases += [view.register.time] if view.register in view.shown else []
         awaited = max([START, *bases, *(each.entry.since for each in view.runs)])
         if awaited > stable and (life.region != self.region or not has_ttl or view.is_late):
             update.entry = self._run(view, update, awaited)
-        elif (view.outlasted or view.outlasted_survivors) and view.permanent_from(self.region) == NEVER:
+        elif view.outlasted or view.outlasted_survivors:
             update.entry = self._run(view, update, max(view.creations))
         elif not has_ttl and all(each.is_stable and each.entry.role for each in view.entries):
             update.replaces = set(view.entries)
@@ -318,14 +348,14 @@ class Replica:
         run = Entry(since=awaited, role="run", written=written if update.action == "count" else update.time)
         if view.deadline != inf:
             return replace(run, spare=view.deadline)
-        reported = [each.entry.basis for each in view.runs if each.entry.joined < NEVER]
-        if created or not (view.creations or reported):
+        if created or not view.creations:
             return run
-        joined, basis = update.time, max(view.creations or reported)
+        joined, basis = update.time, max(view.creations)
         if before and before.joined < NEVER and before.basis in view.creations:
             joined, basis = before.joined, before.basis
         elif before and not (view.outlasted or view.outlasted_survivors):
             joined = min(joined, before.joined)
+        update.joins = {each for each in view.entries if each.time == basis}
         return replace(run, joined=joined, basis=basis)
 
     def _incrby(self, view, update, entry, amount):
@@ -347,6 +377,8 @@ class Replica:
 
     def _hdel(self, view, update, entry, name):
         update.removes = {each for each in view.shown if each.name == name}
+        if len(update.removes) == len(view.shown):
+            self._empty(view, update)
         return bool(update.removes)
 
     _sadd, _srem = _hset, _hdel

@@ -12,7 +12,7 @@ HEAD, ELEMENT_STATE = 7, 8
 HAS_REGISTER, IS_TOMBSTONE, HAS_EXPIRY, HAS_ROWS, HAS_COLLECTIONS, HAS_LOST = 1, 2, 4, 8, 16, 32
 HAS_COUNTER, HAS_FLOOR, HAS_SEEN = 1, 2, 4
 RECORD_FOLLOWS = 255
-UNTIL_AND_ROLE, COUNTING_RUN = 225, 96
+UNTIL_AND_ROLE, ROLES_WITH_WRITTEN = 225, (96, 192, 224)
 HAS_BORN, HAS_KEPT, ONLY_REGISTER, ENTRY_FIELDS = 1, 4, 8, 31
 
 
@@ -78,7 +78,7 @@ def skip_lifetime_record(cursor: Cursor) -> None:
     for _ in range(header >> 4):
         cursor.take(0 if header & ONLY_REGISTER else 16)
         flags = cursor.byte()
-        for _ in range((flags & ENTRY_FIELDS).bit_count() + (flags & UNTIL_AND_ROLE == COUNTING_RUN)):
+        for _ in range((flags & ENTRY_FIELDS).bit_count() + (flags & UNTIL_AND_ROLE in ROLES_WITH_WRITTEN)):
             cursor.varint()
 
 

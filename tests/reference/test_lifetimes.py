@@ -18,7 +18,7 @@ class Cluster:
 
     def __init__(self, draw):
         self.draw, self.now_ms, self._sequence = draw, 1, count(1)
-        self.replicas = [Replica(number) for number in range(draw.choice((2, 3)))]
+        self.replicas = [Replica(number << 16) for number in range(draw.choice((2, 3)))]
 
     def run(self, replica, command):
         """Returns the command's update, or None."""
@@ -34,7 +34,7 @@ class Cluster:
         sender, receiver = self.draw.sample(self.replicas, 2)
         own = [each for each in sender.updates if each.region == sender.region and each not in receiver.updates]
         for update in sorted(own, key=lambda each: each.time)[: self.draw.choice((0, 1, 2, 99))]:
-            if not update.replaces <= receiver.updates:
+            if not update.replaces | update.joins | set(update.empties) <= receiver.updates:
                 break
             receiver.updates.add(update)
 

@@ -12,11 +12,16 @@ Release 0.6 has written marks with the origin of a run, but without its fraction
 
 from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
-from everwrite.crdt.state cimport Element, Row, rows_find
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.state cimport Element, Row, row_live, rows_find
 
 cdef enum:
     FIELD_CUT_ORIGIN = 0
     FIELD_RUN_FRACTION = 1
+
+cdef extern from *:
+    # A total that creates its field counts from this number instead of 0, so its floor dates the creation.
+    const int64_t FIELD_CREATED "((int64_t)1 << 62)"
 
 
 cdef inline uint64_t field_run_origin(uint64_t origin) noexcept nogil:
@@ -32,6 +37,18 @@ cdef inline int64_t field_run_deadline(const Element* field, const Row* row) noe
     """The expiry time that the run of a total has; 0: there is no run."""
     cdef const Row* run = rows_find(field.rows, field.row_count, field_run_origin(row.origin))
     return run.floor_total if run != NULL and run.floor_fraction and run.floor > row.floor else 0
+
+
+cdef inline Dot field_birth(const Element* field) noexcept nogil:
+    """The newest write of the field's value or, without one, the newest increment that has created it; or 0."""
+    cdef Dot birth = field.dots[field.size - 1].dot if field.size else Dot(0, 0)
+    cdef const Row* row
+    cdef size_t i
+    for i in range(0 if field.size else field.row_count):
+        row = &field.rows[i]
+        if row_live(row) and row.floor_total == FIELD_CREATED and row.floor >= birth.timestamp:
+            birth = Dot(row.origin, row.floor + 1)
+    return birth
 
 
 cdef inline void hide_ended_increments(Element* field) noexcept nogil:

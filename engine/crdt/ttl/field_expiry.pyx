@@ -8,6 +8,7 @@ from everwrite.crdt.state cimport (
     IF_GREATER, IF_LESS, KIND_FIELD_TTL, KIND_MAP, SPACE_FIELD_EXPIRY, Element, Head, collection_key,
     element_free, element_init, element_live,
 )
+from everwrite.crdt.ttl.field_ends cimport field_birth
 from everwrite.storage.lsm cimport Lsm, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.util.coding cimport (
@@ -76,7 +77,7 @@ cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field
     cdef int status = _look_up(&lookup, lsm, key, NULL, KIND_FIELD_TTL, name)
     cdef FieldTtl ttl = resolve_field_ttl(&lookup.element) if status > 0 else FieldTtl(status, 0, 0, 0)
     _release(&lookup)
-    if status > 0 and field.size and dot_compare(field.dots[field.size - 1].dot, Dot(ttl.origin, ttl.basis)) > 0:
+    if status > 0 and dot_compare(field_birth(field), Dot(ttl.origin, ttl.basis)) > 0:
         return 0
     return 0 if ttl.flags & FIELD_PERSISTS else ttl.deadline
 

@@ -10,7 +10,7 @@ Invariant: the deadline and the cut are functions of the joined head. Nothing he
 Functions that return an int return a `Status`.
 """
 
-from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport Head, TtlEntry
@@ -23,7 +23,11 @@ cdef enum LifetimeAction:
     BEGINS_VALUE = 4        # it is a SET, replacement or delete: older entries become stale
     KEEPS_TTL = 8           # it writes the register, but the key's entries still apply
     DROPS_HIDDEN = 16       # its other parts only remove hidden writes
-    LIFETIME_ACTIONS = 31
+    EMPTIES_KEY = 32        # alone: it replaces only runs, and marks the creations that it has seen as emptied
+    LIFETIME_ACTIONS = 63
+
+cdef enum:
+    ENTRY_BYTES_MAX = 61    # of a TTL entry without its dot
 
 
 cdef inline uint64_t timestamp_at(int64_t deadline_ms) noexcept nogil:
@@ -33,7 +37,7 @@ cdef inline uint64_t timestamp_at(int64_t deadline_ms) noexcept nogil:
 
 # An entry without its dot, which the caller has. Reading sets `r.failed` if it is malformed.
 cdef void get_ttl_entry(Reader* r, TtlEntry* entry, Dot dot) noexcept nogil
-cdef int put_ttl_entry(Buffer* into, const TtlEntry* entry) noexcept nogil
+cdef uint8_t* store_ttl_entry(uint8_t* at, const TtlEntry* entry) noexcept nogil     # returns its end
 cdef int lifetime_decode(Head* head, Reader* r) noexcept nogil       # after the register
 cdef int lifetime_encode(const Head* head, Buffer* into) noexcept nogil
 
@@ -41,13 +45,13 @@ cdef const TtlEntry* find_ttl_entry(const Head* head, uint64_t origin) noexcept 
 cdef int add_ttl_entry(Head* head, const TtlEntry* entry) noexcept nogil
 # That origin's, up to the timestamp.
 cdef void remove_ttl_entries(Head* head, Dot upto, bint only_runs=*) noexcept nogil
+# Follow an update of an origin that may have a creation: an element write, or the last one that an emptying has seen.
+cdef void advance_creation(Head* head, Dot update, bint is_emptied) noexcept nogil
 cdef int join_lifetime(Head* mine, const Head* theirs) noexcept nogil    # before the contexts are joined
 
-cdef uint64_t newest_addition(const Head* head) noexcept nogil       # the timestamp of an element or increment
+cdef Dot newest_added(const Head* head) noexcept nogil               # of the elements and increments
 cdef Dot lost_late_write(const Head* head) noexcept nogil            # the newest that ends with the TTL it missed, or 0
 cdef bint has_creation_at(const Head* head, uint64_t timestamp) noexcept nogil
-# From which timestamp on an origin's writes belong to a creation; UINT64_MAX if none does.
-cdef uint64_t permanent_from(const Head* head, uint64_t origin) noexcept nogil
 # Up to which timestamp an origin's writes end at `Lifetime.outlasted`.
 cdef uint64_t outlasted_upto(const Head* head, uint64_t origin) noexcept nogil
 cdef uint64_t birth_of_value(const Head* head) noexcept nogil        # entries with a lower basis are stale

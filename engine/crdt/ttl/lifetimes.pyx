@@ -2,14 +2,14 @@
 
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport realloc
-from libc.string cimport memmove, memset
+from libc.string cimport memset
 
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
-    Head, Lifetime, LifetimeRecord, TtlEntry, head_context, head_is_fold, register_deadline,
+    Head, Lifetime, LifetimeRecord, Row, TtlEntry, head_context, head_is_fold, register_deadline, rows_find,
 )
 from everwrite.util.coding cimport (
-    Buffer, Reader, empty_slice, get_u64, get_u8, get_varint, put_u64, put_u8, put_varint, reader_left,
+    Buffer, Reader, buffer_reserve, empty_slice, get_u64, get_u8, get_varint, reader_left, store_u64, store_varint,
 )
 from everwrite.util.status cimport Status
 
@@ -20,6 +20,7 @@ cdef enum EntryFlag:
     ENTRY_CUT = 8
     ENTRY_SPARE = 16
     # With an `until`:
+    ENTRY_FIRST = 32
     ENTRY_FOLLOWS_WRITES = 64
     ENTRY_EVICTED = 128
     # Without, it has one of these roles or none:
@@ -27,6 +28,8 @@ cdef enum EntryFlag:
     ENTRY_CREATION = 64
     ENTRY_COUNTING_RUN = 96     # `written` follows
     ENTRY_REMOVAL = 128
+    ENTRY_WRITTEN_CREATION = 192    # `written` follows, also in the next
+    ENTRY_EMPTIED_CREATION = 224
     ENTRY_ROLES = 224
 
 cdef enum RecordFlag:
@@ -41,49 +44,71 @@ cdef enum RecordFlag:
 # ---- codec: times are stored as their distance from the entry's dot, modulo 2^64 ----
 
 
-cdef void get_ttl_entry(Reader* r, TtlEntry* entry, Dot dot) noexcept nogil:
-    cdef uint8_t flags = get_u8(r)
+cdef void get_ttl_entry(Reader* reader, TtlEntry* entry, Dot dot) noexcept nogil:
+    cdef Reader r = reader[0]   # a copy stays in registers
+    cdef uint8_t flags = get_u8(&r)
+    cdef int role = 0 if flags & ENTRY_UNTIL else flags & ENTRY_ROLES
+    memset(entry, 0, sizeof(TtlEntry))
     entry.dot = dot
-    entry.until = <int64_t>((dot.timestamp >> 16) + get_varint(r)) if flags & ENTRY_UNTIL else 0
-    entry.basis = dot.timestamp - (get_varint(r) if flags & ENTRY_BASIS else 0)
-    entry.since = dot.timestamp - (get_varint(r) if flags & ENTRY_SINCE else 0)
-    entry.cut = dot.timestamp - get_varint(r) if flags & ENTRY_CUT else 0
-    entry.spare = <int64_t>((dot.timestamp >> 16) + get_varint(r)) if flags & ENTRY_SPARE else 0
-    cdef int traits = flags if entry.until else 0, role = 0 if entry.until else flags & ENTRY_ROLES
-    entry.follows_writes, entry.is_evicted = traits & ENTRY_FOLLOWS_WRITES != 0, traits & ENTRY_EVICTED != 0
-    entry.is_run = role == ENTRY_RUN or role == ENTRY_COUNTING_RUN
-    entry.written = get_varint(r) if role == ENTRY_COUNTING_RUN else dot.timestamp
-    entry.is_creation, entry.is_removal = role == ENTRY_CREATION, role == ENTRY_REMOVAL
-    r.failed |= entry.until < 0 or entry.spare < 0
+    entry.basis = entry.since = entry.written = dot.timestamp
+    if flags & ENTRY_UNTIL:
+        entry.until = <int64_t>((dot.timestamp >> 16) + get_varint(&r))
+        entry.is_first, entry.follows_writes = flags & ENTRY_FIRST != 0, flags & ENTRY_FOLLOWS_WRITES != 0
+        entry.is_evicted = flags & ENTRY_EVICTED != 0
+        r.failed |= entry.until <= 0
+    elif role == ENTRY_CREATION or role >= ENTRY_WRITTEN_CREATION:
+        entry.is_creation, entry.is_emptied, entry.basis = True, role == ENTRY_EMPTIED_CREATION, 0
+    else:
+        entry.is_run, entry.is_removal = role == ENTRY_RUN or role == ENTRY_COUNTING_RUN, role == ENTRY_REMOVAL
+    if flags & ENTRY_BASIS:
+        entry.basis = dot.timestamp - get_varint(&r)
+    if flags & ENTRY_SINCE:
+        entry.since -= get_varint(&r)
+    if flags & ENTRY_CUT:
+        entry.cut = dot.timestamp - get_varint(&r)
+    if flags & ENTRY_SPARE:
+        entry.spare = <int64_t>((dot.timestamp >> 16) + get_varint(&r))
+        r.failed |= entry.spare < 0
+    if role == ENTRY_COUNTING_RUN or role >= ENTRY_WRITTEN_CREATION:
+        entry.written = get_varint(&r) + (dot.timestamp if entry.is_creation else 0)
+    reader[0] = r
 
 
-cdef uint8_t _entry_flags(const TtlEntry* entry) noexcept nogil:
+cdef inline uint8_t _entry_flags(const TtlEntry* entry) noexcept nogil:
+    cdef bint is_written = entry.written != entry.dot.timestamp
+    cdef int role = ENTRY_REMOVAL * entry.is_removal
+    if entry.until:
+        role = ENTRY_UNTIL | ENTRY_FIRST * entry.is_first | ENTRY_FOLLOWS_WRITES * entry.follows_writes
+        role |= ENTRY_EVICTED * entry.is_evicted
+    elif entry.is_run:
+        role = ENTRY_COUNTING_RUN if is_written else ENTRY_RUN
+    elif entry.is_creation:
+        role = ENTRY_EMPTIED_CREATION if entry.is_emptied else ENTRY_WRITTEN_CREATION if is_written else ENTRY_CREATION
     return (
-        ENTRY_UNTIL * (entry.until != 0) | ENTRY_BASIS * (entry.basis != entry.dot.timestamp)
+        role | ENTRY_BASIS * (entry.basis != (0 if entry.is_creation else entry.dot.timestamp))
         | ENTRY_SINCE * (entry.since != entry.dot.timestamp) | ENTRY_CUT * (entry.cut != 0)
-        | ENTRY_SPARE * (entry.spare != 0) | ENTRY_EVICTED * entry.is_evicted | ENTRY_REMOVAL * entry.is_removal
-        | ENTRY_FOLLOWS_WRITES * entry.follows_writes | ENTRY_CREATION * entry.is_creation
-        | (ENTRY_RUN if entry.written == entry.dot.timestamp else ENTRY_COUNTING_RUN) * entry.is_run
+        | ENTRY_SPARE * (entry.spare != 0)
     )
 
 
-cdef int put_ttl_entry(Buffer* into, const TtlEntry* entry) noexcept nogil:
+cdef uint8_t* store_ttl_entry(uint8_t* at, const TtlEntry* entry) noexcept nogil:
     cdef uint64_t timestamp = entry.dot.timestamp
     cdef uint8_t flags = _entry_flags(entry)
-    cdef int status = put_u8(into, flags)
+    at[0] = flags
+    at += 1
     if flags & ENTRY_UNTIL:
-        status = status or put_varint(into, <uint64_t>entry.until - (timestamp >> 16))
+        at += store_varint(at, <uint64_t>entry.until - (timestamp >> 16))
     if flags & ENTRY_BASIS:
-        status = status or put_varint(into, timestamp - entry.basis)
+        at += store_varint(at, timestamp - entry.basis)
     if flags & ENTRY_SINCE:
-        status = status or put_varint(into, timestamp - entry.since)
+        at += store_varint(at, timestamp - entry.since)
     if flags & ENTRY_CUT:
-        status = status or put_varint(into, timestamp - entry.cut)
+        at += store_varint(at, timestamp - entry.cut)
     if flags & ENTRY_SPARE:
-        status = status or put_varint(into, <uint64_t>entry.spare - (timestamp >> 16))
-    if entry.is_run and entry.written != timestamp:
-        status = status or put_varint(into, entry.written)
-    return status
+        at += store_varint(at, <uint64_t>entry.spare - (timestamp >> 16))
+    if entry.is_emptied or ((entry.is_run or entry.is_creation) and entry.written != timestamp):
+        at += store_varint(at, entry.written - (timestamp if entry.is_creation else 0))
+    return at
 
 
 cdef int lifetime_decode(Head* head, Reader* r) noexcept nogil:
@@ -113,17 +138,22 @@ cdef int lifetime_encode(const Head* head, Buffer* into) noexcept nogil:
         header |= RECORD_BORN_AS_REGISTER if head.has_register and record.born == head.dot.timestamp else RECORD_BORN
     if record.count == 1 and head.has_register and dot_compare(record.entries[0].dot, head.dot) == 0:
         header |= RECORD_ONLY_REGISTER
-    cdef int status = put_varint(into, header)
+    if buffer_reserve(into, (record.count + 1) * (sizeof(Dot) + ENTRY_BYTES_MAX)) < 0:
+        return Status.ERR_MEMORY
+    cdef uint8_t* at = into.data + into.size
+    at += store_varint(at, header)
     if header & RECORD_BORN:
-        status = status or put_u64(into, record.born)
+        store_u64(at, record.born)
+        at += 8
     if header & RECORD_KEPT:
-        status = status or put_u64(into, record.kept)
+        store_u64(at, record.kept)
+        at += 8
     for i in range(record.count):
-        if not header & RECORD_ONLY_REGISTER:
-            status = status or put_u64(into, record.entries[i].dot.origin)
-            status = status or put_u64(into, record.entries[i].dot.timestamp)
-        status = status or put_ttl_entry(into, &record.entries[i])
-    return status
+        store_u64(at, record.entries[i].dot.origin)
+        store_u64(at + 8, record.entries[i].dot.timestamp)
+        at = store_ttl_entry(at if header & RECORD_ONLY_REGISTER else at + 16, &record.entries[i])
+    into.size = at - into.data
+    return Status.OK
 
 
 # ---- join ----
@@ -144,15 +174,15 @@ cdef inline bint _entry_precedes(const TtlEntry* a, const TtlEntry* b) noexcept 
 cdef int add_ttl_entry(Head* head, const TtlEntry* entry) noexcept nogil:
     cdef LifetimeRecord* record = &head.record
     cdef TtlEntry* grown
-    cdef size_t at = 0
+    cdef size_t at = record.count
     if record.count == record.capacity:
         grown = <TtlEntry*>realloc(record.entries, (2 * record.capacity + 2) * sizeof(TtlEntry))
         if grown == NULL:
             return Status.ERR_MEMORY
         record.entries, record.capacity = grown, 2 * record.capacity + 2
-    while at < record.count and _entry_precedes(&record.entries[at], entry):
-        at += 1
-    memmove(&record.entries[at + 1], &record.entries[at], (record.count - at) * sizeof(TtlEntry))
+    while at and _entry_precedes(entry, &record.entries[at - 1]):
+        record.entries[at] = record.entries[at - 1]
+        at -= 1
     record.entries[at] = entry[0]
     record.count += 1
     return Status.OK
@@ -168,6 +198,15 @@ cdef void remove_ttl_entries(Head* head, Dot upto, bint only_runs=False) noexcep
             entries[kept] = entries[i]
             kept += 1
     head.record.count = kept
+
+
+cdef void advance_creation(Head* head, Dot update, bint is_emptied) noexcept nogil:
+    cdef TtlEntry* entry
+    cdef size_t i
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        if entry.is_creation and entry.dot.origin == update.origin and entry.written < update.timestamp + is_emptied:
+            entry.written, entry.is_emptied = update.timestamp, is_emptied
 
 
 cdef const TtlEntry* _entry_with(const Head* head, Dot dot) noexcept nogil:
@@ -196,6 +235,8 @@ cdef int join_lifetime(Head* mine, const Head* theirs) noexcept nogil:
         if _entry_flags(entry) == ENTRY_UNTIL and _entry_with(mine, entry.dot) != NULL:
             remove_ttl_entries(mine, entry.dot)
         elif head_context(mine, entry.dot.origin) >= entry.dot.timestamp:
+            if entry.is_creation:
+                advance_creation(mine, Dot(entry.dot.origin, entry.written), entry.is_emptied)
             continue
         if add_ttl_entry(mine, entry) < 0:
             return Status.ERR_MEMORY
@@ -205,13 +246,15 @@ cdef int join_lifetime(Head* mine, const Head* theirs) noexcept nogil:
 # ---- the rule ----
 
 
-cdef uint64_t newest_addition(const Head* head) noexcept nogil:
-    cdef uint64_t newest = 0
+cdef Dot newest_added(const Head* head) noexcept nogil:
+    cdef Dot newest = Dot(0, 0)
     cdef size_t i
     for i in range(head.size):
-        newest = max(newest, head.rows[i].counter)
+        if head.rows[i].counter > newest.timestamp:
+            newest = Dot(head.rows[i].origin, head.rows[i].counter)
     for i in range(<size_t>head.collection_count):
-        newest = max(newest, head.collections[i].newest.timestamp)
+        if head.collections[i].newest.timestamp > newest.timestamp:
+            newest = head.collections[i].newest
     return newest
 
 
@@ -227,11 +270,28 @@ cdef inline bint _is_stale(const Head* head, const TtlEntry* entry, uint64_t bor
     return entry.basis < born
 
 
+cdef bint _is_void(const Head* head, const TtlEntry* entry) noexcept nogil:
+    """Whether it is an emptied creation, and no write of it has survived that."""
+    cdef const Row* row = rows_find(head.rows, head.size, entry.dot.origin)
+    cdef const TtlEntry* run
+    cdef size_t i
+    for i in range(head.record.count if entry.is_emptied else 0):
+        run = &head.record.entries[i]
+        if run.is_run and run.cut and run.basis == entry.dot.timestamp:
+            return False
+    return entry.is_emptied and (row == NULL or row.counter <= row.floor)
+
+
+cdef inline bint _is_interval(const Head* head, const TtlEntry* entry) noexcept nogil:
+    """Whether it is part of a lifetime. A void creation only keeps the earlier ones hidden."""
+    return not entry.is_run and not (entry.is_emptied and entry.cut == 0 and _is_void(head, entry))
+
+
 cdef bint _is_permanent(const Head* head, const TtlEntry* entry, uint64_t born) noexcept nogil:
     """Whether it has created a key without a TTL. After an expiry that a renewal has undone, it was an update."""
     cdef const TtlEntry* other
     cdef size_t i
-    if not entry.is_creation or _is_stale(head, entry, born):
+    if not entry.is_creation or _is_stale(head, entry, born) or _is_void(head, entry):
         return False
     for i in range(head.record.count):
         other = &head.record.entries[i]
@@ -267,7 +327,7 @@ cdef void _last_lifetime(const Head* head, uint64_t born, bint stale, Lifetime* 
         _extend_lifetime(life, &plain, head.deadline)
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        if _is_stale(head, entry, born) == stale and not entry.is_run:
+        if _is_stale(head, entry, born) == stale and _is_interval(head, entry):
             _extend_lifetime(life, entry, INT64_MAX if _is_permanent(head, entry, born) else entry.until)
 
 
@@ -284,7 +344,7 @@ cdef uint64_t _start_of_value(const Head* head, uint64_t born) noexcept nogil:
     cdef size_t i
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        if not (_is_stale(head, entry, born) or entry.is_run):
+        if _is_interval(head, entry) and not _is_stale(head, entry, born):
             return max(born, entry.since) if born == head.record.born or entry.cut > born else born
     return born
 
@@ -301,7 +361,7 @@ cdef void _spare_survivors(const Head* head, uint64_t born, Lifetime* life) noex
 
 cdef void _admit_late_writes(const Head* head, Lifetime* life, int64_t spare_ms) noexcept nogil:
     """Writes after the end of the last lifetime start another one, with the longer TTL that they may have seen."""
-    cdef uint64_t newest = newest_addition(head)
+    cdef uint64_t newest = newest_added(head).timestamp
     cdef bint has_run = False, only_counts = True
     cdef const TtlEntry* entry
     cdef size_t i
@@ -311,6 +371,8 @@ cdef void _admit_late_writes(const Head* head, Lifetime* life, int64_t spare_ms)
         entry = &head.record.entries[i]
         if entry.is_run and entry.dot.timestamp >= life.end:
             has_run, only_counts, spare_ms = True, only_counts and entry.written < life.end, max(spare_ms, entry.spare)
+        # A creator's increments of a string leave no run.
+        has_run |= entry.is_first and entry.until == life.deadline and head.collection_count == 0
     if timestamp_at(spare_ms) <= newest:
         # A rate limiter sets its TTL once. Increments that have missed it must not make the key permanent.
         if has_run and only_counts:
@@ -320,14 +382,10 @@ cdef void _admit_late_writes(const Head* head, Lifetime* life, int64_t spare_ms)
 
 
 cdef Dot lost_late_write(const Head* head) noexcept nogil:
-    cdef Dot newest = Dot(0, 0)
-    cdef size_t i
-    if head.lifetime.deadline == 0 or head.lifetime.is_late or head.lifetime.is_evicted:
-        return newest
-    for i in range(head.record.count):
-        if head.record.entries[i].dot.timestamp >= max(head.lifetime.end, newest.timestamp):
-            newest = head.record.entries[i].dot
-    return newest if newest_addition(head) >= head.lifetime.end else Dot(0, 0)
+    cdef const Lifetime* life = &head.lifetime
+    if life.deadline == 0 or life.is_late or life.is_evicted or newest_added(head).timestamp < life.end:
+        return Dot(0, 0)
+    return newest_added(head)
 
 
 cdef bint _is_outlasted(const Head* head, const TtlEntry* entry) noexcept nogil:
@@ -344,13 +402,14 @@ cdef bint has_creation_at(const Head* head, uint64_t timestamp) noexcept nogil:
     return False
 
 
-cdef uint64_t permanent_from(const Head* head, uint64_t origin) noexcept nogil:
+cdef uint64_t _permanent_from(const Head* head, uint64_t origin) noexcept nogil:
+    """From which timestamp on an origin's writes belong to a creation; UINT64_MAX if none does."""
     cdef uint64_t start = UINT64_MAX
     cdef const TtlEntry* entry
     cdef size_t i
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        if entry.dot.origin == origin and entry.is_creation:
+        if entry.dot.origin >> 16 == origin >> 16 and entry.is_creation:     # also of an earlier incarnation
             start = min(start, entry.dot.timestamp)
         elif entry.dot.origin == origin and entry.is_run and entry.cut and has_creation_at(head, entry.basis):
             start = min(start, entry.cut)
@@ -370,7 +429,7 @@ cdef uint64_t outlasted_upto(const Head* head, uint64_t origin) noexcept nogil:
         elif entry.dot.origin == origin:
             # The writes of a newer value need not name a creation, so a stale TTL ends only its own origin's.
             survivors = entry.dot.timestamp
-    return max(survivors, min(end, permanent_from(head, origin)) - 1)
+    return max(survivors, min(end, _permanent_from(head, origin)) - 1)
 
 
 cdef int64_t _outlasted_deadline(const Head* head) noexcept nogil:
@@ -385,14 +444,36 @@ cdef int64_t _outlasted_deadline(const Head* head) noexcept nogil:
     return 0 if deadline == INT64_MAX else deadline
 
 
+cdef inline bint _resolve_sole_entry(Head* head, uint64_t born) noexcept nogil:
+    """The rule for nearly all keys: one TTL or creation, and nothing hidden or late. Returns whether that is so."""
+    cdef const TtlEntry* entry = head.record.entries
+    if head.record.count != 1 or head.has_expiry or entry.cut or entry.is_emptied or entry.basis < born:
+        return False
+    cdef int64_t until = INT64_MAX if entry.is_creation else entry.until
+    cdef uint64_t end = max(timestamp_at(until), entry.dot.timestamp + 1)
+    if until == 0 or newest_added(head).timestamp >= end:
+        return False
+    head.lifetime = Lifetime(
+        0 if until == INT64_MAX else until, entry.dot, entry.since, end, 0, max(entry.basis, head.record.born),
+        entry.spare, 0, entry.is_evicted, False,
+    )
+    return True
+
+
 cdef void resolve_lifetime(Head* head) noexcept nogil:
+    cdef uint64_t born = birth_of_value(head)
+    head.has_record = head.record.count != 0 or head.record.born != 0 or head.record.kept != 0
+    if not _resolve_sole_entry(head, born):
+        _resolve_entries(head, born)
+
+
+cdef void _resolve_entries(Head* head, uint64_t born) noexcept nogil:
     cdef Lifetime* life = &head.lifetime
     cdef Lifetime replaced
     cdef size_t i
-    cdef uint64_t born = birth_of_value(head), start = _start_of_value(head, born)
+    cdef uint64_t start = _start_of_value(head, born)
     memset(life, 0, sizeof(Lifetime))
     memset(&replaced, 0, sizeof(Lifetime))
-    head.has_record = head.record.count != 0 or head.record.born != 0 or head.record.kept != 0
     if not head.has_record:
         return
     if born:
@@ -433,7 +514,7 @@ cdef bint collect_lifetime(Head* head) noexcept nogil:
         head.has_expiry = False
         record.count = record.kept = 0
     elif (
-        newest_addition(head) >= timestamp_at(life.deadline) or life.is_evicted or register_deadline(head)
+        newest_added(head).timestamp >= timestamp_at(life.deadline) or life.is_evicted or register_deadline(head)
         or life.dot.timestamp < birth_of_value(head)
     ):
         return False    # one plain entry would give another result

@@ -4,10 +4,11 @@ from libc.stdint cimport uint8_t
 from libc.string cimport memcpy, memmove
 
 from everwrite.crdt.change cimport (
-    PART_ELEMENT, PART_GUARD, STAMP_YIELDS, Change, Part, change_parse, floor_at, part_next,
+    PART_ELEMENT, PART_GUARD, PART_LIFETIME, STAMP_YIELDS, Change, Part, change_parse, floor_at, part_next,
 )
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, KindFormat, is_summary
 from everwrite.crdt.state cimport Row, head_row
+from everwrite.crdt.ttl.lifetimes cimport EMPTIES_KEY
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.util.coding cimport (
@@ -28,9 +29,9 @@ cdef int coalesce_delta(Keyspace keys, Change* change) noexcept nogil:
     # A replacement of an absent key is known by its timestamps, and so are the increments that a field's TTL covers.
     if change.previous <= keys.counts.timestamp or keys.absent or keys.head.field_deadline or keys.log.borrowed_count:
         return 0
-    cdef int shape = _coalescing_shape(change)
+    cdef int shape = _coalescing_shape(change, False)
     cdef size_t start = _find_previous(keys, change, &earlier) if shape else 0
-    if not (start and _coalescing_shape(&earlier) == shape and _can_share_dot(&earlier, change)):
+    if not (start and _coalescing_shape(&earlier, True) == shape and _can_share_dot(&earlier, change)):
         return 0
     _take_dot(change, &earlier)
     # The join ignores writes that the context covers. It raises the context again.
@@ -44,15 +45,15 @@ cdef int coalesce_delta(Keyspace keys, Change* change) noexcept nogil:
     return keys.errors.fail(Status.ERR_MEMORY) if status else 1
 
 
-cdef int _coalescing_shape(const Change* change) noexcept nogil:
-    """The kind that all parts write, its negative if all remove, or 0."""
+cdef int _coalescing_shape(const Change* change, bint is_earlier) noexcept nogil:
+    """The kind that all parts write, its negative if all remove, or 0. The changes may create or empty the key."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     cdef int shape = 0, found
     if change.flags or (change.basis and not change.stamp & STAMP_YIELDS) or change.parts.size > COALESCED_BYTES_MAX:
         return 0
     while part_next(&r, &part) == 1:
-        if part.tag == PART_GUARD:
+        if part.tag == PART_GUARD or (part.tag == PART_LIFETIME and (is_earlier or part.flags == EMPTIES_KEY)):
             continue
         if part.tag != PART_ELEMENT or not TRAITS[part.kind].coalesced:
             return 0
@@ -92,7 +93,7 @@ cdef bint _can_share_dot(const Change* earlier, const Change* change) noexcept n
         return False
     if earlier.stamp != change.stamp or earlier.basis != change.basis:
         return False
-    while part_next(&r, &part) == 1 and part.tag != PART_GUARD:
+    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT:
         if is_summary(part.kind, part.name):
             if part.dot_count != 1:
                 return False    # it also replaces the records of other origins
@@ -102,7 +103,7 @@ cdef bint _can_share_dot(const Change* earlier, const Change* change) noexcept n
             return False
         others = reader_of(earlier.parts)
         while part_next(&others, &other) == 1:
-            if other.tag != PART_GUARD and slice_equal(other.name, part.name):
+            if other.tag == PART_ELEMENT and slice_equal(other.name, part.name):
                 return False
     return True
 

@@ -8,7 +8,8 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_get
 from everwrite.crdt.ttl.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.state cimport (
-    SPACE_EXPIRY, Kind, head_deadline, head_hidden_deadline, head_hides_writes, head_kind, head_ttl_dot, put_expiry_key,
+    SPACE_EXPIRY, Kind, TtlEntry, head_deadline, head_hidden_deadline, head_hides_writes, head_kind, head_ttl_dot,
+    put_expiry_key,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.types.hashes.field_ttls cimport put_field_end
@@ -75,15 +76,18 @@ cdef Slice indexed_key(Slice stored) noexcept nogil:
 cdef bint _is_stable(Keyspace keys, const ReapBound* bound, Dot ttl) noexcept nogil:
     """Whether every replica knew a TTL of the loaded key when it reported, and this store has their updates of it."""
     cdef bint is_field = dot_compare(ttl, head_ttl_dot(&keys.head)) != 0
-    cdef Dot entry
+    cdef const TtlEntry* entry
     cdef size_t i
     # After an eviction or a condition, the newest dot alone does not determine the TTL.
     for i in range(keys.head.size if bound.seen != NULL and keys.expired and keys.head.ttl_count else 0):
         if keys.head.rows[i].context > vector_get(bound.seen, keys.head.rows[i].origin):
             return False
     for i in range(keys.head.record.count if bound.seen != NULL and not is_field else 0):
-        entry = keys.head.record.entries[i].dot
-        if not vector_covers(bound.seen, entry.origin, entry.timestamp):
+        entry = &keys.head.record.entries[i]
+        # Every write renews its run while a creation outlasts a TTL.
+        if entry.is_run and keys.head.lifetime.outlasted:
+            continue
+        if not vector_covers(bound.seen, entry.dot.origin, entry.dot.timestamp):
             return False
     return keys.background() != &keys.nothing and (
         bound.seen == NULL or vector_covers(bound.seen, ttl.origin, ttl.timestamp)

@@ -12,7 +12,7 @@ from everwrite.util.coding cimport Slice
 
 cdef bint has_other_writers(Keyspace keys) noexcept nogil       # another region, or another embedded store
 cdef bint shares_lifetimes(Keyspace keys, Slice key) noexcept nogil    # it has some, and they can read TTL entries
-cdef bint may_share_lifetimes(Keyspace keys) noexcept nogil     # the loaded key does, or may after a sync
+cdef bint may_share_lifetimes(Keyspace keys, Slice key) noexcept nogil     # it does, or may after a sync
 # Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil
 # Appended to the finished `keys.delta`, which is parsed as `change`, if it needs one.

@@ -1,36 +1,38 @@
 """Deriving the TTL entry of a local update; see lifetime_writes.pxd."""
 
-from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY,
-    PART_FLOORS, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part,
-    part_next, put_dot, put_register_end,
+    PART_FLOORS, PART_GUARD, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change,
+    Part, part_next, put_dot, put_lifetime_part, put_register_end,
 )
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.kind_traits cimport TRAITS
+from everwrite.crdt.kind_traits cimport TRAITS, element_counts
 from everwrite.crdt.state cimport (
     KIND_BITS, KIND_STRING, SPACE_USER, TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_context,
     head_count, head_deadline, head_evicted, head_hides_writes, head_kind, register_deadline, row_live, rows_find,
 )
 from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, has_creation_at,
-    newest_addition, permanent_from, put_ttl_entry, timestamp_at,
+    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, EMPTIES_KEY, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, has_creation_at,
+    newest_added, timestamp_at,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.conflicts cimport kinds_alive
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport delta_begin, delta_end, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.hidden_writes cimport put_hidden_removals, put_outlasted_removals
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, put_slice, put_u8, put_varint, reader_of
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_slice, get_u8, put_u8, reader_of, slice_equal
 from everwrite.util.status cimport Status
 
 cdef enum:
     EXPIRY_PART_BYTES = 9
     DATED_ELEMENTS_MAX = 32     # a larger collection counts as older than any TTL
+    EMPTYING_REMOVALS_MAX = 64  # a change with more does not count as emptying the key
 
 
 cdef struct Intent:
@@ -55,6 +57,7 @@ cdef struct LifetimePlan:
     int actions             # each a `LifetimeAction`
     bint lists_entries      # it replaces the entries of other origins, too
     bint removes_hidden
+    Dot joined              # the creation that its run joins, and must not overtake
     uint64_t born
     TtlEntry entry
 
@@ -86,8 +89,8 @@ cdef inline bint _may_get_other_writers(Keyspace keys) noexcept nogil:
     return not _is_node(keys) or keys.is_shared(keys.loaded_key())
 
 
-cdef bint may_share_lifetimes(Keyspace keys) noexcept nogil:
-    return keys.writes_lifetimes and _may_get_other_writers(keys)
+cdef bint may_share_lifetimes(Keyspace keys, Slice key) noexcept nogil:
+    return keys.writes_lifetimes and (not _is_node(keys) or keys.is_shared(key))
 
 
 cdef inline bint _writes_entries(Keyspace keys) noexcept nogil:
@@ -107,11 +110,29 @@ cdef bint hides_expired_content(Keyspace keys) noexcept nogil:
     return _writes_entries(keys) and has_other_writers(keys)
 
 
+cdef inline bint _may_end_with_ttl(const Change* change) noexcept nogil:
+    cdef Slice parts = change.parts
+    return parts.size >= EXPIRY_PART_BYTES and parts.data[parts.size - EXPIRY_PART_BYTES] == PART_EXPIRY
+
+
+cdef inline bint _only_writes_elements(const Change* change) noexcept nogil:
+    """Spares most updates the parsing of their parts. Registers and removals of the key come first, and a TTL last."""
+    cdef Reader r = reader_of(change.parts)
+    if get_u8(&r) != PART_ELEMENT or _may_end_with_ttl(change):
+        return False
+    get_u8(&r)      # the kind
+    get_slice(&r)   # the name
+    return get_u8(&r) & ELEMENT_WRITE
+
+
 cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     memset(intent, 0, sizeof(Intent))
     intent.dot = change.dot
+    intent.writes = _only_writes_elements(change)
+    if intent.writes:
+        return
     while part_next(&r, &part) == 1:
         if part.tag == PART_ELEMENT:
             intent.counts |= part.flags & ELEMENT_TOTAL != 0
@@ -164,6 +185,24 @@ cdef bint _has_creation(const Head* head) noexcept nogil:
     return False
 
 
+cdef bint _empties_key(const Head* head, const Change* change) noexcept nogil:
+    """Whether a change that adds nothing removes all elements. A command may name one twice."""
+    cdef Slice names[EMPTYING_REMOVALS_MAX]
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef int kind = head_kind(head)
+    cdef size_t at, distinct = 0
+    while distinct < EMPTYING_REMOVALS_MAX and part_next(&r, &part) == 1:
+        if part.tag == PART_CLEAR and part.kind >> kind & 1:
+            return kind != KIND_STRING and kinds_alive(head) == 1
+        if part.tag == PART_ELEMENT and part.kind == kind and element_counts(kind, part.name):
+            at, names[distinct] = 0, part.name
+            while not slice_equal(names[at], part.name):
+                at += 1
+            distinct += at == distinct
+    return 0 < distinct == head_count(head, kind) and kinds_alive(head) == 1
+
+
 cdef size_t _count_foreign_entries(Keyspace keys) noexcept nogil:
     cdef size_t i, count = 0
     for i in range(keys.head.record.count):
@@ -205,7 +244,7 @@ cdef uint64_t _oldest_write(Keyspace keys) noexcept nogil:
 
 cdef uint64_t _cut_of_expired(const Head* head, uint64_t timestamp) noexcept nogil:
     """The cut that hides all of an expired key. A clock that is ahead may have dated some writes after the deadline."""
-    cdef uint64_t newest = max(newest_addition(head), 0 if head.tombstone else head.dot.timestamp)
+    cdef uint64_t newest = max(newest_added(head).timestamp, 0 if head.tombstone else head.dot.timestamp)
     return min(max(timestamp_at(head_deadline(head)), newest + 1), timestamp)
 
 
@@ -213,6 +252,8 @@ cdef void _plan_ttl(Keyspace keys, int64_t deadline, LifetimePlan* plan) noexcep
     """Give the current lifetime a deadline; 0: none."""
     cdef const Lifetime* life = &keys.head.lifetime
     cdef int64_t before = head_deadline(&keys.head)
+    cdef const TtlEntry* entry
+    cdef size_t i
     plan.actions |= REPLACES_ENTRIES | ADDS_ENTRY
     plan.entry.until = deadline or INT64_MAX
     if not _may_get_other_writers(keys):
@@ -220,6 +261,10 @@ cdef void _plan_ttl(Keyspace keys, int64_t deadline, LifetimePlan* plan) noexcep
         return
     plan.entry.since = min(life.since or _oldest_write(keys), plan.entry.since)
     plan.entry.follows_writes = _has_unstable_writes(keys)
+    for i in range(keys.head.record.count if deadline else 0):
+        entry = &keys.head.record.entries[i]
+        if entry.is_first or (entry.is_creation and entry.dot.origin != keys.own_origin):
+            plan.entry.is_first |= not _is_stable_dot(keys, entry.dot)
     # Whoever misses this entry may go on writing under the longer TTL.
     if max(before, life.spare) > plan.entry.until:
         plan.entry.spare = max(before, life.spare)
@@ -248,6 +293,7 @@ cdef void _plan_value(Keyspace keys, const Intent* intent, LifetimePlan* plan) n
         plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
     if is_shared and (plan.actions & ADDS_ENTRY or _count_foreign_entries(keys) or intent.replaces):
         plan.actions |= BEGINS_VALUE
+        plan.entry.basis = plan.entry.dot.timestamp     # the merge replaces it, so it need not be sent
 
 
 cdef void _plan_start(Keyspace keys, LifetimePlan* plan) noexcept nogil:
@@ -257,17 +303,12 @@ cdef void _plan_start(Keyspace keys, LifetimePlan* plan) noexcept nogil:
 
 
 cdef void _plan_delete(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
-    cdef size_t i
     if head_deadline(&keys.head):
         # A delete that repeats the TTL leaves the entries to the updates that survive it.
         if not intent.gives_ttl and keys.head.has_record:
             plan.actions = REPLACES_ENTRIES | BEGINS_VALUE * _may_get_other_writers(keys)
     elif _has_creation(&keys.head):
-        # A deleted creation must not make a concurrent one permanent. But survivors need the TTLs that it outlasts.
-        for i in range(keys.head.record.count):
-            if keys.head.record.entries[i].until:
-                return
-        _plan_start(keys, plan)
+        plan.actions = EMPTIES_KEY
 
 
 cdef void _plan_removal(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
@@ -292,25 +333,13 @@ cdef void _plan_creation(Keyspace keys, const Intent* intent, LifetimePlan* plan
         plan.born = _newest_unstable_update(keys)
     if plan.born:
         plan.entry.basis, plan.removes_hidden = intent.dot.timestamp, True
-    plan.entry.is_creation = not (plan.entry.until or intent.sets) and has_other_writers(keys)
+    plan.entry.is_creation = not (plan.entry.until or intent.sets) and _may_get_other_writers(keys)
+    if plan.entry.is_creation and head.size == 0:
+        plan.entry.basis = 0    # it would only repeat the horizon
     if plan.born or plan.entry.cut or plan.entry.until or plan.entry.is_creation:
         plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
     elif head.record.count or intent.ends_ttl:
         plan.actions = REPLACES_ENTRIES
-
-
-cdef uint64_t _unrecorded_creation(Keyspace keys, uint64_t stable) noexcept nogil:
-    """The timestamp of an unstable creation without an entry, or 0: a SET, or one by a store that had no peer."""
-    cdef const Head* head = &keys.head
-    if head.has_register and not head.tombstone:
-        return 0 if _is_stable_dot(keys, head.dot) else head.dot.timestamp
-    if _is_node(keys) or head.has_register or head.lifetime.end:
-        return 0
-    # After its first write, this store goes by its own run.
-    if not _is_stable_dot(keys, Dot(keys.own_origin, head_context(head, keys.own_origin))):
-        return 0
-    cdef uint64_t oldest = _oldest_write(keys) if _newest_unstable_update(keys) else 0
-    return oldest if oldest > stable else 0
 
 
 cdef uint64_t _awaited_entry(Keyspace keys, const Intent* intent, uint64_t stable) noexcept nogil:
@@ -326,15 +355,17 @@ cdef uint64_t _awaited_entry(Keyspace keys, const Intent* intent, uint64_t stabl
     # Every replica gets this origin's own TTL before the write.
     if life.dot.origin == keys.own_origin and life.deadline and not life.is_late:
         return 0
-    cdef uint64_t awaited = 0 if head_deadline(head) else _unrecorded_creation(keys, stable)
+    # A SET creates the key without an entry.
+    cdef bint is_set = head.has_register and not (head.tombstone or head_deadline(head))
+    cdef uint64_t awaited = head.dot.timestamp if is_set and not _is_stable_dot(keys, head.dot) else 0
     for i in range(head.record.count):
         entry = &head.record.entries[i]
         if entry.is_run:
             # A write must not pass for one of this origin's increments.
             outdates = intent.writes and entry.dot.origin == keys.own_origin and entry.written != entry.dot.timestamp
             awaited = max(awaited, entry.since) if entry.since > stable or outdates else awaited
-        elif entry.dot.origin == keys.own_origin and entry.is_creation and intent.writes:
-            continue    # only a creator's increments can end with a TTL that it has missed
+        elif entry.dot.origin == keys.own_origin and entry.is_creation and (intent.writes or not head.collection_count):
+            continue    # only its increments can end with a TTL that it has missed, and for a string that TTL says so
         elif (entry.until != 0 if life.deadline else entry.is_creation) and not _is_stable_dot(keys, entry.dot):
             awaited = max(awaited, entry.dot.timestamp)
     return awaited
@@ -345,25 +376,25 @@ cdef void _plan_run(Keyspace keys, const Intent* intent, uint64_t awaited, Lifet
     cdef const TtlEntry* entry
     cdef const TtlEntry* before = NULL
     cdef TtlEntry* run = &plan.entry
-    cdef uint64_t creation = 0, own_creation = 0, reported = 0, previous = head_context(head, keys.own_origin)
+    cdef uint64_t own_creation = 0, previous = head_context(head, keys.own_origin)
+    cdef Dot creation = Dot(0, 0)
     cdef size_t i
     for i in range(head.record.count):
         entry = &head.record.entries[i]
-        if entry.is_creation:
-            creation = max(creation, entry.dot.timestamp)
-            own_creation = entry.dot.timestamp if entry.dot.origin == keys.own_origin else own_creation
-        elif entry.is_run:
-            reported = max(reported, entry.basis if entry.cut else 0)     # it may have overtaken its creation
-            before = entry if entry.dot.origin == keys.own_origin else before
+        if entry.is_creation and entry.dot.timestamp > creation.timestamp:
+            creation = entry.dot
+        if entry.dot.origin == keys.own_origin:
+            own_creation = entry.dot.timestamp if entry.is_creation else own_creation
+            before = entry if entry.is_run else before
     plan.actions, run.is_run, run.spare = ADDS_ENTRY, True, head_deadline(head)
-    run.since, run.cut, run.basis, run.written = awaited or creation, 0, run.dot.timestamp, run.dot.timestamp
+    run.since, run.cut, run.basis = awaited or creation.timestamp, 0, run.dot.timestamp
     if not intent.writes:
         run.written = before.written if before != NULL else previous if 0 < own_creation < previous else 0
-    if run.spare or own_creation or not (creation or reported):
+    if run.spare or own_creation or not creation.timestamp:
         return
-    run.cut, run.basis = run.dot.timestamp, creation or reported
+    run.cut, run.basis, plan.joined = run.dot.timestamp, creation.timestamp, creation
     if before != NULL and before.cut and has_creation_at(head, before.basis):
-        run.cut, run.basis = before.cut, before.basis
+        run.cut, run.basis, plan.joined = before.cut, before.basis, Dot(0, 0)
     elif before != NULL and before.cut and not head.lifetime.outlasted:
         run.cut = before.cut
 
@@ -376,6 +407,8 @@ cdef bint _has_only_spent_entries(Keyspace keys) noexcept nogil:
         entry = &keys.head.record.entries[i]
         if not ((entry.is_run or (entry.is_creation and entry.cut == 0)) and _is_stable_dot(keys, entry.dot)):
             return False
+    if keys.head.record.count == 1 and keys.head.size == 1 and keys.head.collection_count == 0:
+        return False    # nor does the fast path drop the creation of a counter
     return keys.head.record.count != 0 and not head_deadline(&keys.head)
 
 
@@ -390,10 +423,10 @@ cdef void _plan_update(Keyspace keys, const Intent* intent, LifetimePlan* plan) 
     if deadline and keys.head.has_record and intent.dot.timestamp >= timestamp_at(deadline):
         _plan_ttl(keys, deadline, plan)     # or it would pass for a write that has missed the TTL
         return
-    if not (keys.head.record.count or has_other_writers(keys)):
+    if not has_other_writers(keys):
         return
     cdef uint64_t awaited = _awaited_entry(keys, intent, stamp_basis(keys, buffer_slice(&keys.key), False))
-    if awaited or (keys.head.lifetime.outlasted and permanent_from(&keys.head, keys.own_origin) == UINT64_MAX):
+    if awaited or keys.head.lifetime.outlasted:
         _plan_run(keys, intent, awaited, plan)
     elif _has_only_spent_entries(keys):
         plan.actions = REPLACES_ENTRIES
@@ -403,35 +436,46 @@ cdef int _put_plan(Keyspace keys, const LifetimePlan* plan) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef bint lists = plan.lists_entries and plan.actions & REPLACES_ENTRIES
     cdef bint lists_register = lists and register_deadline(head) != 0
-    cdef size_t i, count = _count_foreign_entries(keys) if lists else 0
-    keys.encoded.size = 0
-    cdef int status = put_ttl_entry(&keys.encoded, &plan.entry) if plan.actions & ADDS_ENTRY else Status.OK
+    cdef size_t i, count = _count_foreign_entries(keys) if lists or plan.actions == EMPTIES_KEY else 0
     cdef uint64_t stable = stamp_basis(keys, buffer_slice(&keys.key), False) if lists else 0
-    if 1 < stable < plan.entry.dot.timestamp:
-        status = status or put_varint(&keys.encoded, plan.entry.dot.timestamp - stable)
-    status = status or put_u8(&keys.delta, PART_LIFETIME) or put_u8(&keys.delta, <uint8_t>plan.actions)
-    status = status or put_varint(&keys.delta, plan.born) or put_slice(&keys.delta, buffer_slice(&keys.encoded))
-    status = status or put_varint(&keys.delta, count + lists_register)
-    for i in range(head.record.count if lists else 0):
-        if head.record.entries[i].dot.origin != keys.own_origin:
-            status = status or put_dot(&keys.delta, head.record.entries[i].dot)
+    cdef Dot seen
+    cdef int status
+    status = put_lifetime_part(&keys.delta, plan.actions, plan.born, &plan.entry, stable, count + lists_register)
+    for i in range(head.record.count if count else 0):
+        seen = head.record.entries[i].dot
+        if plan.actions == EMPTIES_KEY and head.record.entries[i].is_creation:
+            seen.timestamp = head.record.entries[i].written
+        if seen.origin != keys.own_origin:
+            status = status or put_dot(&keys.delta, seen)
     if lists_register:
         status = status or put_dot(&keys.delta, head.dot if head.has_missed_ttl else head.expiry_dot)
+    if plan.joined.timestamp:
+        return status or put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 1) or put_dot(&keys.delta, plan.joined)
     return status
 
 
 cdef inline bint _may_need_lifetime(Keyspace keys, const Change* change) noexcept nogil:
-    """Spares most updates of keys without a TTL the parsing of their parts. A TTL comes last, or with a register."""
-    cdef size_t size = change.parts.size
+    """False for most updates of keys without a TTL. One that is set comes last, or with a register."""
     if keys.head.has_record or keys.head.has_expiry or keys.head.size > (head_kind(&keys.head) != 0):
         return True
     if (keys.head.size and keys.head.rows[0].origin != keys.own_origin) or _has_unrecorded_birth(keys):
         return True
-    if not head_kind(&keys.head) and has_other_writers(keys):
+    if not head_kind(&keys.head) and _may_get_other_writers(keys):
         return True
-    return size >= EXPIRY_PART_BYTES and (
-        change.parts.data[0] == PART_REGISTER or change.parts.data[size - EXPIRY_PART_BYTES] == PART_EXPIRY
-    )
+    return _may_end_with_ttl(change) or (change.parts.size and change.parts.data[0] == PART_REGISTER)
+
+
+cdef inline bint _is_own_update(Keyspace keys, const Intent* intent) noexcept nogil:
+    """Spares most writes the plan: the key has only this origin's TTL or unstable creation, which stays as it is."""
+    cdef const Head* head = &keys.head
+    cdef const TtlEntry* entry = head.record.entries
+    if head.record.count != 1 or entry.dot.origin != keys.own_origin or head.has_register or not head_kind(head):
+        return False
+    if intent.removes or intent.sets or intent.gives_ttl or intent.ends_ttl or intent.replaces or head.has_expiry:
+        return False
+    if entry.is_creation:
+        return intent.writes and not _is_stable_dot(keys, entry.dot)
+    return intent.dot.timestamp < timestamp_at(head.lifetime.deadline) and not head.lifetime.is_late
 
 
 cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
@@ -444,9 +488,11 @@ cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
     if intent.is_finished:
         return Status.OK
     cdef bint adds = intent.sets or intent.writes or intent.counts
+    if adds and _is_own_update(keys, &intent):
+        return Status.OK
     memset(&plan, 0, sizeof(plan))
     plan.lists_entries, plan.entry.dot, plan.entry.cut = True, change.dot, head.lifetime.cut
-    plan.entry.since = plan.entry.basis = change.dot.timestamp
+    plan.entry.since = plan.entry.basis = plan.entry.written = change.dot.timestamp
     plan.removes_hidden = intent.deletes
     if _may_get_other_writers(keys):
         plan.entry.basis = min(_seen_births(keys), change.dot.timestamp)
@@ -465,6 +511,8 @@ cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
         plan.entry.is_evicted = intent.evicts
     elif adds:
         _plan_update(keys, &intent, &plan)
+    elif _has_creation(head) and not head_deadline(head) and _empties_key(head, change):
+        plan.actions = EMPTIES_KEY
     if (intent.folds or (adds and not (intent.sets or intent.ends_ttl))) and _has_unrecorded_birth(keys):
         plan.born = max(plan.born, birth_of_value(head))
 

@@ -80,9 +80,9 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
     deadline = head_deadline(&keys.head)
     place = digest_key(buffer_slice(&keys.key))
     if deadline:
-        status = index_expiry(keys, deadline, 0, 0)
+        status = index_expiry(keys, key, deadline, 0, 0)
     if status >= 0 and head_partial_deadline(&keys.head):
-        status = index_expiry(keys, head_partial_deadline(&keys.head), 0, 0)
+        status = index_expiry(keys, key, head_partial_deadline(&keys.head), 0, 0)
     buffer_init(&prefix)
     for space in range(SPACE_ELEMENT, SPACE_FIELD_EXPIRY + 1):
         # Of a head without collections nothing else has entries.

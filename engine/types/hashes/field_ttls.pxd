@@ -1,6 +1,6 @@
 """Updates of a map's field TTLs; crdt/ttl/field_expiry.pxd has the state, keyspace.pxd the `op_*` conventions."""
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
@@ -28,5 +28,5 @@ cdef int put_kept_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms) noe
 cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil
 # The parts that delete the loaded field. The TTL of a number stays until the delete is stable.
 cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil
-# After the part of an increment: the TTL that this store knows the field to have, unless it has said so before.
-cdef int put_field_run(Keyspace keys, Slice field) noexcept nogil
+# The whole update that gives this origin's row of the loaded field a new total; see `put_element_total`.
+cdef int increment_field(Keyspace keys, Slice field, int64_t total, bint anew, uint64_t fraction) noexcept nogil

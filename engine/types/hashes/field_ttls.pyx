@@ -6,7 +6,8 @@ from libc.string cimport memset
 from everwrite.crdt.change cimport ELEMENT_WRITE, put_element_reset
 from everwrite.crdt.clock cimport vector_get
 from everwrite.crdt.ttl.field_ends cimport (
-    FIELD_CUT_ORIGIN, FIELD_RUN_FRACTION, field_run_deadline, field_run_origin, is_field_end,
+    FIELD_CREATED, FIELD_CUT_ORIGIN, FIELD_RUN_FRACTION, field_birth, field_run_deadline, field_run_origin,
+    is_field_end,
 )
 from everwrite.crdt.ttl.field_expiry cimport (
     FIELD_CONTINUES, FIELD_PERSISTS, FIELD_TTL_BYTES, FieldTtl, field_deadline, fields_due, next_indexed,
@@ -17,7 +18,9 @@ from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_FIELD_TTL, KIND_MAP, MAX_KEY, Element, Row, element_live, head_count, head_find, row_live,
     rows_find, rows_insert, show_element,
 )
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
+from everwrite.keys.deltas cimport (
+    delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
+)
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes, shares_lifetimes
 from everwrite.storage.walk cimport Walk, walk_free
@@ -80,7 +83,7 @@ cdef inline int _put_run(Keyspace keys, Slice field, int64_t deadline_ms) noexce
     return _put_mark(keys, field, field_run_origin(keys.own_origin), keys.clock.last, deadline_ms or INT64_MAX)
 
 
-cdef int put_field_run(Keyspace keys, Slice field) noexcept nogil:
+cdef int _put_counting_run(Keyspace keys, Slice field) noexcept nogil:
     if keys.expired or head_find(&keys.head, KIND_FIELD_TTL) == NULL or not shares_lifetimes(keys, keys.loaded_key()):
         return Status.OK
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
@@ -92,14 +95,25 @@ cdef int put_field_run(Keyspace keys, Slice field) noexcept nogil:
     return _put_run(keys, field, deadline)
 
 
+cdef int increment_field(Keyspace keys, Slice field, int64_t total, bint anew, uint64_t fraction) noexcept nogil:
+    cdef bint creates = keys.absent or not element_live(&keys.element)
+    anew |= creates and shares_lifetimes(keys, keys.loaded_key())
+    cdef int64_t zero = FIELD_CREATED if creates and anew and may_share_lifetimes(keys, keys.loaded_key()) else 0
+    return (
+        delta_begin_total(keys, anew) or put_removals(keys, KIND_MAP)
+        or put_element_total(keys, KIND_MAP, field, <int64_t>(<uint64_t>total + zero), anew, zero, fraction)
+        or _put_counting_run(keys, field) or delta_end(keys)
+    )
+
+
 cdef int _put_ttl_write(Keyspace keys, Slice field, int64_t time_ms, int flags, uint64_t written) noexcept nogil:
-    """A TTL in the form that merges with concurrent ones. `written` dates the field's value; 0: it only counts."""
+    """A TTL in the form that merges with concurrent ones. `written` dates the field's value, or its creation."""
     cdef uint8_t value[FIELD_TTL_BYTES]
     cdef int status = keys.load_element(KIND_FIELD_TTL, field)
     if status < 0:
         return status
     cdef FieldTtl held = resolve_field_ttl(&keys.element)
-    if written == 0 or (held.flags & FIELD_CONTINUES and held.basis >= written):
+    if (flags | held.flags) & FIELD_CONTINUES and held.basis >= written:
         flags, written = flags | FIELD_CONTINUES, held.basis
     store_u64(value, <uint64_t>time_ms)
     value[8] = <uint8_t>flags
@@ -110,17 +124,18 @@ cdef int _put_ttl_write(Keyspace keys, Slice field, int64_t time_ms, int flags, 
 cdef int _put_shared_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int64_t current_ms) noexcept nogil:
     """Give the loaded field a TTL, or none."""
     cdef const Element* element = &keys.element
-    cdef uint64_t written = element.dots[element.size - 1].dot.timestamp if element.size else 0
+    cdef uint64_t written = field_birth(element).timestamp
+    cdef int flags = FIELD_PERSISTS * (not deadline_ms) | FIELD_CONTINUES * (element.size == 0)
     cdef bint has_counted = False
     cdef size_t i
     for i in range(element.row_count):
         has_counted |= row_live(&element.rows[i]) and element.rows[i].origin >> 16 == keys.own_origin >> 16
     cdef int status = _put_run(keys, field, deadline_ms) if has_counted else Status.OK
-    return status or _put_ttl_write(keys, field, deadline_ms or current_ms, FIELD_PERSISTS * (not deadline_ms), written)
+    return status or _put_ttl_write(keys, field, deadline_ms or current_ms, flags, written)
 
 
 cdef int put_kept_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms) noexcept nogil:
-    if deadline_ms and may_share_lifetimes(keys):
+    if deadline_ms and may_share_lifetimes(keys, keys.loaded_key()):
         return _put_ttl_write(keys, field, deadline_ms, FIELD_CONTINUES, keys.clock.last)
     return put_field_ttl(keys, field, deadline_ms)
 
@@ -131,7 +146,7 @@ cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadl
     if status <= 0 or (current == 0 and deadline_ms == 0):
         return status
     status = delta_begin(keys)
-    if may_share_lifetimes(keys):
+    if may_share_lifetimes(keys, keys.loaded_key()):
         status = status or _put_shared_ttl(keys, field, deadline_ms, current)
     else:
         status = status or put_field_ttl(keys, field, deadline_ms, bound if keys.is_shared(key) else 0)
@@ -212,7 +227,7 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
     return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, written, 0, True)
 
 
-cdef int _put_value_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
+cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
     if deadline > 0:
         deadline = _loaded_deadline(keys, field)
@@ -221,16 +236,7 @@ cdef int _put_value_end(Keyspace keys, Slice field, bint is_stable) noexcept nog
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
         if not is_stable and shares_lifetimes(keys, keys.loaded_key()):
             status = status or _put_mark(keys, field, FIELD_CUT_ORIGIN, timestamp_at(deadline), 0)
-    return status
-
-
-cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
-    return _put_value_end(keys, field, is_stable) or put_field_ttl(keys, field, 0)
-
-
-cdef int _put_restart(Keyspace keys, Slice field) noexcept nogil:
-    """A counter has no value whose timestamp outdates concurrent TTLs, so it begins as with an HPERSIST."""
-    return _put_value_end(keys, field, False) or _put_ttl_write(keys, field, keys.clock.now_ms(), FIELD_PERSISTS, 0)
+    return status or put_field_ttl(keys, field, 0)
 
 
 cdef int _has_ended(Keyspace keys, Slice field, bint creates) noexcept nogil:
@@ -253,10 +259,7 @@ cdef int begin_fields(
             break
         status = _has_ended(keys, names[i * step], creates) if names[i * step].size <= <size_t>MAX_KEY else 0
         if status > 0:
-            if creates and may_share_lifetimes(keys):
-                status = delta_begin(keys) or _put_restart(keys, names[i * step]) or delta_end(keys)
-            else:
-                status = delta_begin(keys) or put_field_end(keys, names[i * step], False) or delta_end(keys)
+            status = delta_begin(keys) or put_field_end(keys, names[i * step], False) or delta_end(keys)
             kind = keys.begin_as(key, KIND_MAP)
         if status < 0:
             return status

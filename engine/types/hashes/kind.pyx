@@ -7,7 +7,7 @@ from everwrite.crdt.state cimport KIND_MAP, Element, ElementDot, element_decode,
 from everwrite.crdt.ttl.field_expiry cimport (
     FIELD_CONTINUES, FIELD_PERSISTS, FIELD_TTL_BYTES, field_deadline, put_field_index_key, ttl_deadline,
 )
-from everwrite.crdt.ttl.lifetimes cimport newest_addition, timestamp_at
+from everwrite.crdt.ttl.lifetimes cimport newest_added, timestamp_at
 from everwrite.keys.conflicts cimport RULE_EXPIRY, Written, note_part
 from everwrite.keys.data_type cimport DataType, text_footprint
 from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION
@@ -86,7 +86,7 @@ cdef class FieldTtlPart(DataType):
             status = put_field_index_key(entry, keys.loaded_key(), after, keys.name)
             if status == 0:
                 status = keys.lsm.put(buffer_slice(entry), slice_of(NULL, 0))
-            if status == 0 and keys.notes.wanted and timestamp_at(after) <= newest_addition(&keys.head):
+            if status == 0 and keys.notes.wanted and timestamp_at(after) <= newest_added(&keys.head).timestamp:
                 status = _note_late_increments(keys)
         return status
 

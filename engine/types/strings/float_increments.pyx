@@ -15,10 +15,9 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.types.strings.bit_writes cimport op_fold_bits
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_floor_anew,
-    put_removals,
+    begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_floor_anew, put_removals,
 )
-from everwrite.types.hashes.field_ttls cimport begin_fields, put_field_run, put_kept_field_ttl
+from everwrite.types.hashes.field_ttls cimport begin_fields, increment_field, put_kept_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.strings.strings cimport op_get, op_set, set_register
 from everwrite.util.coding cimport Slice, empty_slice, put_u8, slice_of
@@ -162,11 +161,7 @@ cdef int op_map_increment_float(
         base = keys.element.dots[keys.element.size - 1].value
     if not _next_total(keys, shown, _text(result), base, keys.element.rows, keys.element.row_count, &total):
         return _write_field(keys, field, _text(result))
-    status = delta_begin_total(keys, total.anew)
-    status = status or put_removals(keys, KIND_MAP)
-    status = status or put_element_total(keys, KIND_MAP, field, total.whole, total.anew, 0, total.fraction)
-    status = status or put_field_run(keys, field)
-    return status if status < 0 else delta_end(keys)
+    return increment_field(keys, field, total.whole, total.anew, total.fraction)
 
 
 cdef int _write_field(Keyspace keys, Slice field, Slice value) noexcept nogil:

@@ -13,7 +13,7 @@ from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
     put_large_register, put_removals, put_resets, sum_checked,
 )
-from everwrite.keys.fast_path cimport get_short, increment_quick, set_absent_quick, set_quick
+from everwrite.keys.fast_path cimport get_short, increment_quick, set_plain
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
 from everwrite.types.strings.siblings cimport one_sibling, op_sibling_write
 from everwrite.storage.memtable cimport LARGE_VALUE
@@ -51,10 +51,8 @@ cdef int _set_lww(
     Keyspace keys, Slice key, Slice value, int flags, int64_t deadline_ms, Slice* old, bint* found
 ) noexcept nogil:
     cdef int status = Status.WOULD_BLOCK
-    if flags == 0 and deadline_ms == 0:
-        status = set_quick(keys, key, 0, value)
-    elif flags == SetFlag.SET_NX and deadline_ms == 0:
-        status = set_absent_quick(keys, key, value)
+    if flags == 0 or flags == SetFlag.SET_NX:
+        status = set_plain(keys, key, 0, value, deadline_ms, flags != 0)
     if status != Status.WOULD_BLOCK:
         return status
     return _set_by_delta(keys, key, value, flags, deadline_ms, old, found)

@@ -151,6 +151,7 @@ def test_a_copy_with_a_lifetime_record_raises_the_manifest_version(files, peer, 
         return manifests.load(files, "/data/tables/manifest").version
 
     with open_store(files, 1) as db:
+        db.enable_lifetime_records(False)
         db.set(b"key").add(damaged := Random(1).randbytes(200))
         follow(peer, db)
         peer.expire(b"key", 100)

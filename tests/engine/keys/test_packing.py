@@ -133,7 +133,7 @@ def test_an_embedded_store_migrates_when_it_is_opened(tmp_path):
         db.set(b"new").add(b"a")
         assert entries(db) == 2, "the replay packs too"
         db.compact()
-        assert (set(db.set(b"old")), version(tmp_path)) == ({b"a"}, 3)
+        assert (set(db.set(b"old")), version(tmp_path)) == ({b"a"}, 5)
 
 
 def test_a_negative_limit_is_refused():

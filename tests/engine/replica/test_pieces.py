@@ -54,6 +54,7 @@ def elements(first: int, count: int = COUNT) -> list[bytes]:
 def filled() -> tuple[Database, bytes]:
     """A store with a large set, and its state."""
     us = open_store(1)
+    us.enable_lifetime_records(False)  # a receiver's first record makes it flush when it closes
     us.set(b"large").add(*elements(0))
     us.set(b"large").discard(NAME + b"3")
     state = us.key_state(b"\x02large")

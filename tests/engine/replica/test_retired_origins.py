@@ -23,6 +23,13 @@ def write(db: Database) -> int:
     return db.statistics()["bytes_put"] - before
 
 
+def fresh_bytes() -> int:
+    """What `write` stores in a new store, without the set's creation, which goes once it is stable."""
+    db = open_store(3)
+    db.enable_lifetime_records(False)
+    return write(db)
+
+
 def stabilise(*stores: Database) -> None:
     exchange(*stores)
     for store in stores:
@@ -56,7 +63,7 @@ def session_positions(db: Database) -> dict[int, int]:
 def test_stable_incarnations_leave_nothing_in_hot_keys_or_tokens() -> None:
     peer = open_store(2, now_ms=START_MS)
     db = after_crashes(10, peer, stable=True)
-    assert write(db) == write(open_store(3))
+    assert write(db) == fresh_bytes()
     retired = RetiredOrigins(db)
     assert not retired.review(db), "the report that claims the earlier incarnations is not yet stable"
     stabilise(db, peer)
@@ -72,7 +79,7 @@ def test_stable_incarnations_leave_nothing_in_hot_keys_or_tokens() -> None:
 
 def test_incarnations_stay_until_every_member_has_them() -> None:
     db = after_crashes(10, open_store(2), stable=False)
-    assert write(db) > write(open_store(3)) + 10 * 2 * 16
+    assert write(db) > fresh_bytes() + 10 * 2 * 16
     assert session_positions(db).keys() == db.applied.keys()
 
 
@@ -81,7 +88,7 @@ def test_a_replaced_store_leaves_hot_keys_after_an_hour() -> None:
     write(replaced)
     stabilise(db, replaced)
     write(db)
-    fresh = write(open_store(3))
+    fresh = fresh_bytes()
     assert write(db) > fresh
     db.set_time(START_MS + 2 * HOUR_MS)
     write(db)

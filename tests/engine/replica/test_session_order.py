@@ -77,6 +77,8 @@ def test_who_reads_it_has_seen_what_its_writer_had() -> None:
 
 def test_it_may_be_of_the_same_key() -> None:
     first, second, third = three()
+    first.map(b"k")[b"answer"] = b""
+    bring(first, third)
     first.map(b"k")[b"question"] = b"1"
     bring(first, second)
     write_after(second, [b"k"], seen(second, b"k"))

@@ -1,12 +1,15 @@
 """A key's creation keeps its own TTL or none, and writes that miss its first TTL do not make it permanent."""
 
+from itertools import permutations
+
 import pytest
 
 from everwrite.bindings import access
 from everwrite.bindings.discarded import take_notes
-from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type, replicas
-from tests.engine.replica.ttl.test_lifetime_records import KEY, STATE, at, resync, sharing
-from tests.support.stores import collect_garbage, exchange, send_changes, stream_changes
+from tests.engine.replica.ttl.test_expiry import TYPES, alone, every_path, every_type, replicas
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
+from tests.support.native import MemoryFiles
+from tests.support.stores import collect_garbage, exchange, open_store, send_changes, stream_changes
 
 REQUESTS = {
     "counter": lambda db: access.increment(db, KEY, 1),
@@ -84,6 +87,19 @@ def test_writes_that_have_seen_the_permanent_creation_stay(is_stable):
     assert collected(*stores) == {frozenset({b"permanent", b"2", b"3", b"4", b"5"})}
 
 
+def test_an_expiring_creation_is_removed_although_the_key_is_written_constantly():
+    a, b, c = stores = expiring_and_permanent()
+    at(20, *stores)
+    for _ in range(2):
+        exchange(*stores)
+        for db in stores:
+            db.report()
+    exchange(*stores)
+    b.map(KEY)[b"busy"] = b"1"
+    b.collect([a.store_id, b.store_id, c.store_id])
+    assert set(b.map(KEY)) == {b"permanent", b"busy"}
+
+
 def test_persist_keeps_an_expiring_creation_that_has_met_a_permanent_one():
     a, _, _ = stores = expiring_and_permanent()
     exchange(*stores)
@@ -95,6 +111,7 @@ EMPTYINGS = {
     "delete": lambda db: db.delete(KEY),
     "clear": lambda db: db.set(KEY).clear(),
     "remove": lambda db: (db.set(KEY).remove(b"x"), db.set(KEY).remove(b"y")),
+    "remove both": lambda db: access.remove_elements(db, KEY, "set", [b"x", b"y"]),
 }
 
 
@@ -108,25 +125,89 @@ def test_an_emptied_creation_does_not_make_a_concurrent_one_permanent(empty):
     b.expire(KEY, 10)
     b.set(KEY).add(b"expires too")
     exchange(a, b)
-    assert empty is not EMPTYINGS["delete"] or a.ttl(KEY) == b.ttl(KEY) == 10
+    assert a.ttl(KEY) == b.ttl(KEY) == 10
     at(20, a, b)
     for _ in range(2):
         collect_garbage(a, b)
     assert a.kind(KEY) == b.kind(KEY) == "none"
 
 
-def test_a_write_stays_although_the_creator_has_emptied_the_key():
+def test_a_removal_that_names_a_member_twice_does_not_empty_the_creation():
+    a, b = sharing(2, keys=())
+    a.set(KEY).add(b"x", b"y")
+    access.remove_elements(a, KEY, "set", [b"x", b"x"])
+    b.set(KEY).add(b"expires")
+    b.expire(KEY, 10)
+    at(20, a, b)
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert set(a.set(KEY)) == set(b.set(KEY)) == {b"y"}
+
+
+@pytest.mark.parametrize("kind", ["counter", "set", "map", "sorted set"])
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+@pytest.mark.parametrize("deleter", [0, 1], ids=["by the creator", "by another store"])
+def test_a_write_that_survives_the_delete_of_its_creation_outlives_a_namesake(kind, deliver, deleter):
+    update, read = TYPES[kind]
+    creator, other, expiring = stores = sharing(3, keys=())
+    update(creator, 1)
+    send_changes(creator, other)
+    update(stores[1 - deleter], 4)
+    stores[deleter].delete(KEY)
+    update(expiring, 2)
+    expiring.expire(KEY, 10)
+    at(20, *stores)
+    for sender, receiver in permutations(stores, 2):
+        deliver(sender, receiver)
+    for _ in range(2):
+        collect_garbage(*stores)
+    assert [(read(db), db.ttl(KEY)) for db in stores] == [(alone(update, read, 4), None)] * 3
+
+
+@pytest.mark.parametrize("empty", EMPTYINGS.values(), ids=EMPTYINGS)
+def test_a_write_stays_although_the_creator_has_emptied_the_key(empty):
     creator, writer, expiring = stores = sharing(3, keys=())
-    creator.set(KEY).add(b"x")
+    creator.set(KEY).add(b"x", b"y")
     send_changes(creator, writer)
     writer.set(KEY).add(b"stays")
-    creator.set(KEY).remove(b"x")
+    empty(creator)
     expiring.set(KEY).add(b"expires")
     expiring.expire(KEY, 10)
     at(20, *stores)
     for _ in range(2):
         collect_garbage(*stores)
     assert [set(db.set(KEY)) for db in stores] == [{b"stays"}] * 3
+
+
+@every_type
+@every_path
+def test_a_key_of_a_store_that_had_met_no_other_outlives_a_namesake(update, read, meet):
+    files = MemoryFiles()
+    a, b = open_store(1, now_ms=NOW_MS, files=files), open_store(2, now_ms=NOW_MS)
+    update(a, 4)
+    a.close()
+    a = open_store(1, now_ms=NOW_MS + 1000, files=files)
+    update(a, 8)
+    at(2, a, b)
+    update(b, 1)
+    b.expire(KEY, 10)
+    at(20, a, b)
+    meet(a, b)
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert [(read(db), db.ttl(KEY)) for db in (a, b)] == [(alone(update, read, 4, 8), None)] * 2
+
+
+def test_a_ttl_applies_to_the_writes_that_it_has_seen_before_their_creation_was_sent():
+    creator, writer, expiring = stores = sharing(3, keys=())
+    creator.set(KEY).add(b"created")
+    stream_changes(creator, writer)
+    writer.set(KEY).add(b"added")
+    stream_changes(writer, expiring)
+    assert expiring.expire(KEY, 10)
+    writer.set(KEY).add(b"added later")
+    exchange(*stores)
+    assert [db.ttl(KEY) for db in stores] == [10] * 3
 
 
 def test_a_late_write_stays_although_the_creation_has_become_stable_since_a_late_increment():

@@ -167,6 +167,28 @@ def test_a_counter_that_starts_anew_does_not_get_a_ttl_of_the_old_one(meet, seco
 
 
 @every_path
+@pytest.mark.parametrize("old", [None, b"1", b"text"], ids=["counter", "number", "text"])
+@pytest.mark.parametrize("delete", [lambda db: db.map(KEY).pop(FIELD), lambda db: db.delete(KEY)], ids=["HDEL", "DEL"])
+@pytest.mark.parametrize("amount", [b"100", b"0.5"])
+def test_a_counter_in_place_of_a_field_without_a_ttl_does_not_get_a_concurrent_one(meet, old, delete, amount):
+    a, b = sharing(2, keys=())
+    a.map(KEY).increment(FIELD, 1) if old is None else a.map(KEY).update({FIELD: old})
+    exchange(a, b)
+    at(1, a, b)
+    delete(a)
+    a.map(KEY).increment(FIELD, 100) if amount.isdigit() else native.increment_float(a, KEY, FIELD, amount)
+    at(2, a, b)
+    expire(b, 10)
+    meet(a, b)
+    assert shown(20, a, b) == {amount}
+    for _ in range(2):
+        collect_garbage(a, b)
+    expire(b, 30)
+    meet(a, b)
+    assert (shown(29, a, b), shown(30, a, b)) == ({amount}, {None})
+
+
+@every_path
 def test_counters_that_start_anew_get_the_longest_of_their_ttls(meet):
     a, b = sharing(2, keys=())
     a.map(KEY)[FIELD] = b"1"

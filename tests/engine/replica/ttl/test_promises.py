@@ -127,8 +127,6 @@ def no_write_is_lost_to_a_ttl_that_had_passed(cluster):
 
 
 def expired_content_does_not_become_permanent(cluster):
-    """No write overtakes its key's creation here. A TTL that has not seen a permanent creation loses to it."""
-    cluster.ways.remove(stream_changes)
     _, ttls = members_and_ttls(cluster)
     db = cluster.settle(LONG_MS)
     return [key for key in KEYS if any(seen & set(db.set(key)) for _, seen in ttls[key])]

@@ -42,7 +42,7 @@ def modelled_history(draw, regions):
 
 def modelled(history, regions, meetings, world):
     """The value and the TTL at each of the world's readings."""
-    replicas, sequence = [Replica(number) for number in range(regions)], count(1)
+    replicas, sequence = [Replica(number << 16) for number in range(regions)], count(1)
 
     def run(step, now_ms):
         if not (step and step.operation):
