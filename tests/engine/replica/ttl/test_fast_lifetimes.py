@@ -40,8 +40,7 @@ def observations(seed, regions, key):
             header, parts = decode_batch(batch).body.split(key)
             seen.append((header[HEADER], parts))
             replica.apply(batch)
-        for db in stores:
-            seen.append((db.key_state(b"\x02" + key).partition(key)[2], db.get(key), db.next_expiry_ms(0)))
+        seen += [(db.key_state(b"\x02" + key).partition(key)[2], db.get(key), db.next_expiry_ms(0)) for db in stores]
     assert all(db.verify().ok for db in stores)
     return seen
 
