@@ -51,12 +51,13 @@ cdef int64_t _expiry_after(const Change* delta, int64_t held_ms) noexcept nogil:
     """The expiry time that a delta would give the key if it won."""
     cdef Reader r = reader_of(delta.parts)
     cdef Part part
+    cdef bint clears = False
     while part_next(&r, &part) == 1:
         if part.tag == PART_EXPIRY:
             return part.deadline
-        if part.tag == PART_REGISTER:
-            held_ms = 0
-    return held_ms
+        # The tombstone before a document's new root keeps the TTL.
+        clears = part.tag == PART_REGISTER or (clears and not (part.tag == PART_ELEMENT and part.flags))
+    return 0 if clears else held_ms
 
 
 cdef void note_expiry_times(Keyspace keys, size_t start, const Change* change, int64_t held_ms) noexcept nogil:

@@ -478,6 +478,20 @@ def test_the_journal_has_only_the_writes_that_have_lost(three):
     ]
 
 
+def test_the_journal_has_the_ttl_of_a_document_that_has_lost(three):
+    home, west, _ = three
+    west.json(KEY).set("$", {"a": 0})
+    west.expire(KEY, 100)
+    settle(three)
+    for number, store in enumerate((home, west), 1):
+        native.keep_notes(store)
+        tick(three)
+        store.json(KEY).set("$", {"a": number})
+    settle(three)
+    found = [note.expiry_ms for store in (home, west) for note in discarded.take_notes(store)[0]]
+    assert found == [shown(west).expiry_ms] * 2
+
+
 @pytest.mark.parametrize("collects", [False, True])
 def test_the_feed_does_not_revive_a_write_that_has_lost(three, collects):
     home, west, south = three
