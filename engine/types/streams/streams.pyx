@@ -26,7 +26,7 @@ cdef enum:
     WRITERS_KEPT = 16          # from this many writers or dots on, the summary is consolidated
     GAP_ENTRIES = 1024         # a writer records a gap when others added this many since its last entry
     CHANGE_BYTES = 1 << 20     # a larger trim is split into several changes
-    GROUP_ENTRIES_MAX = 1000000     # a longer trim might not fit into an atomic group, and takes several steps
+    GROUP_ENTRIES_MAX = 100000  # a longer trim takes several steps, since replicas stall while they apply a group
 
 cdef uint64_t NEGATIVE_TOTALS = <uint64_t>3 << 62  # a total from here up has wrapped below zero
 cdef uint8_t summary_tag = STREAM_SUMMARY

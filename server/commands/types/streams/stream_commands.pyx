@@ -260,7 +260,7 @@ cdef int _append_entry(
     cdef int status = Status.OK
     if options.producer.size:
         message = message_id(options.producer, options.message, call.args + at, call.count - at)
-        status = message_lookup(store.keyspace, call, &message, entry)
+        status = message_lookup(store.keyspace, call, &message, at, entry)
         if status:
             return min(status, 0) or AddOutcome.ADD_DONE
         if call.leased and call.host != NULL and not _is_record_current(call):

@@ -17,7 +17,7 @@ cdef struct MessageId:
 
 # Without a `name`, the message is identified by its `count` fields and values, in any order of the pairs.
 cdef MessageId message_id(Slice producer, Slice name, const Slice* items, size_t count) noexcept nogil
-# Find the entry that the message has added: 1, or 0 if it is new.
-cdef int message_lookup(Keyspace keys, Call* call, const MessageId* message, StreamId* entry) noexcept nogil
+# Find the entry that the message, whose fields begin at `call.args[at]`, has added: 1, or 0 if it is new.
+cdef int message_lookup(Keyspace keys, Call* call, const MessageId* message, size_t at, StreamId* entry) noexcept nogil
 # The message has just added `entry`.
 cdef int message_record(Keyspace keys, Call* call, const MessageId* message, StreamId entry) noexcept nogil

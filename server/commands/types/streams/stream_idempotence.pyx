@@ -9,7 +9,9 @@ from everwrite.storage.walk cimport walk_free
 from everwrite.types.streams.stream_format cimport StreamId, id_equal, stream_id
 from everwrite.types.streams.streams cimport EntryWalk, Summary, entries_next, entries_open, op_stream_load
 from everwrite.types.strings.strings cimport op_get, op_set
-from everwrite.util.coding cimport Slice, buffer_slice, load_u64, slice_of, store_u64
+from everwrite.util.coding cimport (
+    Reader, Slice, buffer_slice, get_slice, get_varint, load_u64, reader_of, slice_compare, slice_of, store_u64,
+)
 from everwrite.util.hashing cimport hash64
 
 cdef enum:
@@ -35,7 +37,16 @@ cdef int _name_message_record(Call* call, const MessageId* message) noexcept nog
     return put_record_key(call.scratch, slice_of(&message.hash[0], ID_BYTES), call.args[1], call.partition_bits)
 
 
-cdef int message_lookup(Keyspace keys, Call* call, const MessageId* message, StreamId* entry) noexcept nogil:
+cdef bint _has_fields(Slice body, const Call* call, size_t at) noexcept nogil:
+    cdef Reader reader = reader_of(body)
+    cdef bint is_equal = get_varint(&reader) == call.count - at
+    while is_equal and at < call.count:
+        is_equal = slice_compare(get_slice(&reader), call.args[at]) == 0
+        at += 1
+    return is_equal
+
+
+cdef int message_lookup(Keyspace keys, Call* call, const MessageId* message, size_t at, StreamId* entry) noexcept nogil:
     cdef Summary summary
     cdef EntryWalk walk
     cdef Slice record
@@ -54,6 +65,7 @@ cdef int message_lookup(Keyspace keys, Call* call, const MessageId* message, Str
             break
     else:
         status = entries_open(keys, &walk, added, added, 1, False) or entries_next(keys, &walk)
+        status = _has_fields(walk.body, call, at) if status > 0 else status
         walk_free(&walk.walk, keys.lsm)
     if status > 0:
         entry[0] = added

@@ -137,6 +137,7 @@ TRANSCRIPTS = {
         xadd x idmpauto p * a b c d / xtrim x maxlen 0 / xadd x idmpauto p * c d a b => "9000000000000-3"
         xadd x idmpauto p * a d c b => "9000000000000-4"
         del x / xadd x 9000000000001 a b / xadd x idmp p one * a b => "9000000000001-1"
+        del x / xadd x 9000000000001 a b / xadd x * other message / xadd x idmp p one * a b => "9000000000001-2"
         xadd x idmp p two 5 a b => "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs"
         xadd x idmp p "" * a b => "ERR syntax error, IDMP requires a non-empty idempotent ID"
         keys * => ["x"]
