@@ -22,6 +22,9 @@ __all__ = ["SLICE_SECONDS", "UNCOMMITTED", "Scheduler", "Work", "reply_for"]
 logger = logging.getLogger("everwrite.search")
 
 SLICE_SECONDS: Final = 0.002
+# When other work makes the loop's turns long, as a backlog does, a slice grows to this part of the last turn.
+BUSY_LOOP_PART: Final = 0.25
+SLICE_SECONDS_MAX: Final = 0.05
 POLL_SECONDS: Final = 0.001
 TIMED_OUT: Final = b"-ERR Timeout limit was reached: narrow the query down, or raise its TIMEOUT\r\n"
 UNCOMMITTED: Final = (
@@ -87,11 +90,15 @@ class Scheduler:
     async def run(self) -> None:
         """Run the suspended queries, until cancelled."""
         while True:
+            was_wanted, paused_at = self._wanted.is_set(), time.monotonic()
             await self._wanted.wait()
-            self._credit_seconds, until = SLICE_SECONDS, time.monotonic() + SLICE_SECONDS
+            began = time.monotonic()
+            share = (began - paused_at) * BUSY_LOOP_PART if was_wanted else 0.0
+            seconds = min(max(share, SLICE_SECONDS), SLICE_SECONDS_MAX)
+            self._credit_seconds, until = SLICE_SECONDS, began + seconds
             for _ in range(len(self._jobs)):
                 job = self._jobs.popleft()
-                if (reply := self._advance(job, time.monotonic() + SLICE_SECONDS)) is None:
+                if (reply := self._advance(job, max(time.monotonic() + SLICE_SECONDS, until))) is None:
                     self._jobs.append(job)
                 else:
                     job.done(reply)

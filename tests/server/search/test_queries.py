@@ -2,6 +2,7 @@
 
 import itertools
 import json
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -343,6 +344,27 @@ async def test_an_endless_query_lets_others_pass_and_ends_with_its_client_or_tim
     gone.set()
     await ended.wait()
     assert scheduler.memory.used == 0
+
+
+@pytest.mark.trio
+async def test_a_query_gets_its_share_of_a_loop_with_long_turns(nursery, monkeypatch):
+    clock, scheduler = SimpleNamespace(now=0.0), Scheduler(1 << 20)
+    monkeypatch.setattr("everwrite.server.search.serving.scheduler.time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    def query(_memory):
+        for _ in range(100):
+            clock.now += 0.001
+            yield None
+        return b"+OK\r\n"
+
+    async def apply_backlog():
+        while True:
+            clock.now += 0.2
+            await trio.lowlevel.checkpoint()
+
+    nursery.start_soon(scheduler.run)
+    nursery.start_soon(apply_backlog)
+    assert await scheduler.result(query, 5.0) == b"+OK\r\n"
 
 
 def test_cached_commands_keep_their_own_text_and_parameters(searcher):
