@@ -25,6 +25,7 @@ class Client:
     credential: bytes
     anonymous: bool
     flags: int
+    is_patient: bool
     unserved: bool
     no_evict: bool
     checks_health: bool

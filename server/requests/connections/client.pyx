@@ -7,7 +7,7 @@ from libc.string cimport memmove
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_dict, vector_load, vector_merge, vector_position
 from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.requests.connections.connection cimport (
-    Connection, Muting, capped_wait, is_blocked, is_dead, is_deferred, monotonic_ns,
+    Connection, Muting, capped_wait, has_socket, is_blocked, is_dead, is_deferred, monotonic_ns,
 )
 from everwrite.server.requests.connections.pending cimport pending_limit
 from everwrite.server.requests.connections.sockets cimport close_after_output
@@ -259,6 +259,12 @@ cdef class Client:
     def flags(self):
         """The `request_flags` of a virtual connection's batch."""
         return self.connection.batch.flags if self.connection != NULL else 0
+
+    @property
+    def is_patient(self):
+        """Whether it has set no deadline for the command that begins. A virtual connection always has one."""
+        cdef const Connection* c = self.connection
+        return c != NULL and has_socket(c) and not (c.pending.limit_ns or c.session.each_ns)
 
     def take_patience(self, double usual):
         """How many seconds the command that begins may wait for other nodes: what was said for it alone, or at most the

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from everwrite.server.commands.resp.decoding import decode, error_text
@@ -24,7 +25,14 @@ class KeyPages:
         self._listings, self._timeout_seconds = listings, timeout_seconds
 
     async def page(
-        self, prefix: bytes, after: bytes | None, limit: int, kind: str, level: Level, database: int
+        self,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        kind: str,
+        level: Level,
+        database: int,
+        is_gone: Callable[[], bool],
     ) -> _Page:
         """At most `limit` keys of a database id behind `after`, and the `after` of the next page (None: the end).
 
@@ -38,7 +46,7 @@ class KeyPages:
             self._timeout_seconds,
             at_leaders=level > Level.ONE,
             database=database,
-            is_patient=lambda: True,
+            is_patient=lambda: not is_gone(),
         )
         return _merged([_page_in(reply) for reply in replies], limit)
 

@@ -93,9 +93,9 @@ class Listings:
     async def _answer(self, client: Client, args: list[bytes]) -> None:
         if client.closed:
             return
-        name, seconds, scope = args[0].lower(), client.take_patience(self._timeout_seconds), self._scope(client)
-        # Only a deadline that the client has set ends the wait for a resync.
-        deadline = math.inf if seconds == self._timeout_seconds else trio.current_time() + seconds
+        name, scope, is_patient = args[0].lower(), self._scope(client), client.is_patient
+        seconds = client.take_patience(self._timeout_seconds)
+        deadline = math.inf if is_patient else trio.current_time() + seconds
         level = client.level or self._frontend.level_of_keys([])
         listing, reply = _Listing(client, args, level, scope or self._all, seconds, deadline), None
         if name == b"dbsize" and self._frontend.counts_by_scan(client.database):

@@ -23,6 +23,7 @@ from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.common.util.fair_shares import FairLimiter, host_of
 from everwrite.server.replication.protocol.wire.request_flags import FLUSHING
 from everwrite.server.requests.rpc.remote import request_in
+from everwrite.server.requests.scatter.fresh_listings import PARTIAL
 from everwrite.util.resources import default_bytes
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class Sweeps:
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
         self.scope, self.partition_of = scope, partition_of
         self._send, self._receive = trio.open_memory_channel[tuple[Callable[[], Awaitable[None]], bytes]](math.inf)
-        # A flush must not queue behind listings, which can wait for a whole resync.
+        # A flush must not queue behind listings, which may be waiting for a resync.
         self._listings, self._flushes = FairLimiter(SWEEPS_MAX), FairLimiter(SWEEPS_MAX)
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "keys": self._begin_keys,
@@ -87,18 +88,22 @@ class Sweeps:
             async for work, caller in self._receive:
                 call_for(caller, nursery.start_soon, work)
 
-    def _begin(self, client: Client, turns: FairLimiter, sweep: Callable[[], Awaitable[bytes]]) -> object:
-        self._send.send_nowait((partial(self._work, client, turns, sweep), CALLER.get()))
+    def _begin(self, work: Callable[[], Awaitable[None]]) -> object:
+        self._send.send_nowait((work, CALLER.get()))
         return LATER
 
-    async def _work(self, client: Client, turns: FairLimiter, sweep: Callable[[], Awaitable[bytes]]) -> None:
-        client_id = client.id
-        try:
-            async with turns.turn(host_of(client.address)):
-                reply = await sweep()
-        except CommandError as error:
-            reply = encode(error.reply)
-        self._frontend.reply(client_id, reply)
+    async def _work(
+        self, client: Client, turns: FairLimiter, sweep: Callable[[], Awaitable[bytes]], is_patient: bool = False
+    ) -> None:
+        while True:
+            try:
+                async with turns.turn(host_of(client.address)):
+                    reply = await sweep()
+            except CommandError as error:
+                reply = encode(error.reply)
+            if reply != PARTIAL or not is_patient or client.closed:
+                break
+        self._frontend.reply(client.id, reply)
 
     def _scope(self, client: Client) -> _Scope:
         client.limit_seconds = 0
@@ -106,7 +111,8 @@ class Sweeps:
         return _Scope(client, client.database, level, self.scope(client))
 
     def _begin_keys(self, client: Client, args: list[bytes]) -> object:
-        return self._begin(client, self._listings, partial(self._keys, self._scope(client), args[1]))
+        is_patient, sweep = client.is_patient, partial(self._keys, self._scope(client), args[1])
+        return self._begin(partial(self._work, client, self._listings, sweep, is_patient))
 
     def _begin_flush(self, client: Client, args: list[bytes]) -> object:
         if [word(arg) for arg in args[1:]] not in ([], ["async"], ["sync"]):
@@ -114,7 +120,7 @@ class Sweeps:
         scopes = [self._scope(client)]
         if has_flag(args, "all_databases"):
             scopes = [scopes[0]._replace(database=database) for database in self._frontend.databases]
-        return self._begin(client, self._flushes, partial(self._flush, scopes))
+        return self._begin(partial(self._work, client, self._flushes, partial(self._flush, scopes)))
 
     async def _keys(self, scope: _Scope, pattern: bytes) -> bytes:
         # A scan may return a key twice.
@@ -191,7 +197,7 @@ class Sweeps:
                     return
             except CommandError as error:
                 cursor, failures = b"0", failures + 1
-                if failures == ATTEMPTS or not error.reply.startswith(TRANSIENT):
+                if failures == ATTEMPTS or not error.reply.startswith(TRANSIENT) or encode(error.reply) == PARTIAL:
                     raise
                 await trio.sleep(self._timeout_seconds / 4)
 

@@ -125,7 +125,7 @@ class WholeReads:
                 self._note_plain(reply)
                 wanted |= {origin: at for origin, at in reply.last_transactions.items() if origin in wanted}
             self._silent_since = math.inf if heard else min(self._silent_since, began)
-            if heard or not self.is_supplied:
+            if heard or not (self.is_supplied and self._sessions.fetches.regions_of(())):
                 offered = merge(*(each.applied for _, each in replies))
                 self._ahead = {origin: at for origin, at in self._ahead.items() if at <= offered.get(origin, 0)}
                 self._resyncing &= not resyncing

@@ -77,6 +77,7 @@ class Router:
     def _read(self, client: Client, command: list[bytes]) -> Outcome:
         """Begin FT.SEARCH, FT.AGGREGATE, FT.TAGVALS or FT.INFO."""
         host, options = self._host, self._shard.options_of(command)
+        is_patient = client.is_patient and not (options and options.timeout_ms)
         seconds = min(client.take_patience(host.timeout_seconds), 3600.0)
         if options is not None:
             seconds = options.timeout_ms / 1000 or seconds
@@ -85,7 +86,9 @@ class Router:
         context = Context(client.user, client.protocol, seconds, b"", client.positions)
         at_leaders = host.frontend.client_control.level_of_client(client) > Level.ONE
         is_here = host.coordination.holds_all_keys and (not at_leaders or host.listings.leads_all)
-        gather = partial(self.gather, client, client.database, command, context, at_leaders=at_leaders)
+        gather = partial(
+            self.gather, client, client.database, command, context, at_leaders=at_leaders, is_patient=is_patient
+        )
         if options is not None and options.cursor_count:
             return partial(self.cursors.open, client, command, options, seconds, gather)
         # A leader that is rebuilding may hand over, and `gather` then asks its successor.
@@ -129,6 +132,7 @@ class Router:
         pages: Pages | None = None,
         *,
         at_leaders: bool,
+        is_patient: bool = True,
     ) -> bytes:
         """Run a command at one node for each partition, and merge their answers: into a reply, or into `pages`."""
         host = self._host
@@ -145,7 +149,7 @@ class Router:
                 await trio.sleep(GATHER_RETRY_SECONDS)
             replies = await host.listings.gather(
                 request, seconds, at_leaders=at_leaders, database=database,
-                is_patient=lambda: context.seconds == host.timeout_seconds and not client.closed,
+                is_patient=lambda: is_patient and not client.closed,
             )  # fmt: skip
             merge = partial(self._merge, client, command, context, replies, pages)
             if (reply := await self._scheduler.result(merge, seconds)) is not _DISAGREED:

@@ -37,6 +37,7 @@ from everwrite.server.services.web.specs import (
     choice,
     parse_key,
 )
+from everwrite.server.services.web.transport.exchange import GONE_KEY
 from everwrite.server.services.web.transport.text import Reply
 from everwrite.util.json_bytes import shown_bytes
 
@@ -89,6 +90,7 @@ async def scan(node: HttpNode, request: Request, query: Query) -> Response:
         query.get("type", ""),
         level or node.coordination.level_of([prefix]),
         database,
+        request.scope.get(GONE_KEY, bool),
     )
     cursor = None if last is None else "k" + base64.urlsafe_b64encode(last).decode().rstrip("=")
     return response_of(json_reply(Page([binary(key) for key in keys], cursor)))

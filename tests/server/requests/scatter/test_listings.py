@@ -203,8 +203,9 @@ def list_at(fresh, *args, flags=0, limit_seconds=0.0):
     )
     listings._count = listings._scan = AsyncMock(return_value="at the leader")
     client = SimpleNamespace(
-        id=1, protocol=2, database=0, level=0, closed=False, flags=flags, take_patience=lambda its: limit_seconds or its
-    )
+        id=1, protocol=2, database=0, level=0, closed=False, flags=flags,
+        is_patient=not limit_seconds, take_patience=lambda its: limit_seconds or its,
+    )  # fmt: skip
     trio.run(listings._answer, client, list(args), clock=trio.testing.MockClock(autojump_threshold=0))
     return replies
 

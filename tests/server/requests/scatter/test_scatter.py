@@ -38,6 +38,10 @@ class FakeClient:
     flags: int = 0
     limit_seconds: float = 0.0
 
+    @property
+    def is_patient(self) -> bool:
+        return not self.limit_seconds
+
     def take_patience(self, usual: float) -> float:
         return self.limit_seconds or usual
 
@@ -226,7 +230,8 @@ def test_dbsize_counts_at_others_what_a_lost_node_would_have(cluster: Cluster) -
 @pytest.mark.trio
 async def test_few_counts_are_under_way_at_a_time_and_none_for_who_has_left(cluster, autojump_clock) -> None:
     clients, listings = [FakeClient(number) for number in range(8)], listings_of(cluster)
-    cluster.answers = {(node, LISTING): [tallied(0, 1)] * 8 for node in "abc"}
+    # The first count would need a second page.
+    cluster.answers = {(node, LISTING): [tallied(9, 1), *[tallied(0, 1)] * 8] for node in "abc"}
     with trio.move_on_after(10):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listings.run)
@@ -234,14 +239,14 @@ async def test_few_counts_are_under_way_at_a_time_and_none_for_who_has_left(clus
                 listings(client, [b"DBSIZE"])
                 await trio.sleep(0.01)
             assert len(cluster.calls) == 3 * 4
-            clients[6].closed = True
+            clients[0].closed = clients[6].closed = True
     assert len(cluster.calls) == 3 * 7
-    assert cluster.replies.count(b":3\r\n") == 7
+    assert cluster.replies.count(b":3\r\n") == 6
 
 
 @pytest.mark.parametrize("args", [(b"DBSIZE",), (b"SCAN", b"0")])
 def test_a_listing_outwaits_a_resync_at_its_leader_unless_it_has_a_deadline(cluster, args) -> None:
-    for limit_seconds in 0.0, 5.0:
+    for limit_seconds in 0.0, 2.0:
         cluster.answers = {(node, LISTING): [*[PARTIAL] * 100, tallied(0, 1)] for node in "abc"}
         run(listings_of(cluster), *args, limit_seconds=limit_seconds)
     assert [reply == PARTIAL for reply in cluster.replies] == [False, True]

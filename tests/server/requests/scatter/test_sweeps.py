@@ -10,6 +10,7 @@ import trio.testing
 
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.resp.resp import RespParser, encode
+from everwrite.server.requests.scatter.fresh_listings import PARTIAL
 from everwrite.server.requests.scatter.sweeps import Sweeps
 
 UNAVAILABLE = b"-UNAVAILABLE no leader (required 2, alive 1)\r\n"
@@ -65,3 +66,16 @@ def test_a_flush_that_gives_up_says_that_it_is_incomplete(failure: bytes, code: 
     assert reply.startswith(code + b" the flush is incomplete")
     assert reply.endswith(failure[1:])
     assert keys == [b"b", b"c"]
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("is_patient", "closed"), [(True, False), (False, False), (True, True)])
+async def test_keys_outwaits_a_resync_unless_its_client_has_a_deadline_or_has_left(autojump_clock, is_patient, closed):
+    pages, replies = [*[PARTIAL] * 10, encode([b"0", [b"a"]])], []
+    frontend = SimpleNamespace(key_map=KeyMap(), wake_up=lambda: None, reply=lambda _, data: replies.append(data))
+    sweeps = Sweeps(frontend, SimpleNamespace(run_commands=lambda *args, flags: args[-1](pages.pop(0), 0)), 2.0)
+    client = SimpleNamespace(id=1, address="h:1", database=0, level=2, wrote_at=0, is_patient=is_patient, closed=closed)
+    sweeps.commands["keys"](client, [b"KEYS", b"*"])
+    with trio.move_on_after(60):
+        await sweeps.run()
+    assert (replies, len(pages)) == (([encode([b"a"])], 0) if is_patient and not closed else ([PARTIAL], 10))

@@ -135,6 +135,13 @@ async def test_one_unanswered_poll_does_not_end_the_wait_of_a_listing(autojump_c
 
 
 @pytest.mark.trio
+async def test_a_listing_does_not_wait_in_a_single_region(autojump_clock):
+    async with resync() as node:
+        node.reads._sessions.fetches._regions, node.partial = dict, []
+        assert await node.reads.settle_all(0)
+
+
+@pytest.mark.trio
 async def test_an_enclosed_listing_waits_from_the_start_of_a_second_resync(autojump_clock):
     async with resync() as node:
         await trio.sleep(2 * POLL_SECONDS)
