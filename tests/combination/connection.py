@@ -18,6 +18,8 @@ NOT_APPLIED += ("TRYAGAIN the node is catching up", "TRYAGAIN keys that the scri
 DISK_FULL = "MISCONF Errors writing to the log: the disk is full"
 # The nodes that may answer with it.
 NEAR_FULL_DISK = set()
+# The nodes that have lost their disks, and refuse subscriptions until a peer has told them the users.
+WITHOUT_USERS = set()
 
 
 class Failed(Exception):
@@ -48,6 +50,8 @@ def checked(reply, node=None):
     if not isinstance(reply, Error):
         return reply
     if node in NEAR_FULL_DISK and DISK_FULL in reply.text:
+        raise Refused(reply.text)
+    if node in WITHOUT_USERS and reply.text.startswith("NOPERM"):
         raise Refused(reply.text)
     if re.sub(r"^EXECABORT .* failed while it was running: (?=TRYAGAIN|CROSSSLOT)", "", reply.text).startswith(
         NOT_APPLIED

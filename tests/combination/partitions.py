@@ -9,7 +9,7 @@ from itertools import chain
 
 from everwrite.feed.events import unpack
 from tests.combination.cluster import FIRST_REGION
-from tests.combination.connection import Connection, Refused
+from tests.combination.connection import WITHOUT_USERS, Connection, Refused
 from tests.combination.findings import until
 from tests.combination.network import Speed
 from tests.combination.tables.data import SCOPES
@@ -183,6 +183,7 @@ def replies_of_an_emptied_region(cluster, region):
     for node in nodes:
         shutil.rmtree(node.folder / "data")
     cluster.network.block(links_of(cluster, region))
+    WITHOUT_USERS.update(nodes)
     cluster.start(nodes)
     time.sleep(5)  # in which its nodes could elect a leader
     for node in nodes:
@@ -190,6 +191,7 @@ def replies_of_an_emptied_region(cluster, region):
             replies.add(connection.call("SET", "kept", "overwritten", "NX", "GET"))
     cluster.network.heal(reset=True)
     cluster.wait_ready()
+    WITHOUT_USERS.clear()
     replies |= {there("GET", "kept"), here("GET", "kept")}
     here("DEL", "kept")
     return replies

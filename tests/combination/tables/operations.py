@@ -21,6 +21,7 @@ from tests.combination import (
     plans,
     races,
     residency,
+    safeguards,
     scripts,
     search,
     users,
@@ -227,6 +228,19 @@ def lost_stand_in(run, rng, fault):
         run.load.advance()
 
 
+@operation("empty region", needs=lambda shape: partitions.is_possible(shape) and not shape.automatic, quiet=True)
+def empty_region(run, rng, fault):
+    region = _vacate(run, rng)
+    run.cluster.must("config", "lead", FIRST_REGION, at=FIRST_REGION)
+    run.cluster.wait_voters()
+    if (replies := partitions.replies_of_an_emptied_region(run.cluster, region)) != {b"stored"}:
+        run.report("an empty region serves nothing before it has its keys", region, repr(replies))
+    if len(run.cluster.regions) == 2:  # half of the votes were on those disks
+        run.cluster.must("config", "lead", FIRST_REGION, "--force", at=FIRST_REGION)
+    with fault:
+        run.load.advance()
+
+
 @operation("fail region", "region fail", needs=lambda shape: shape.regions > 1)
 def fail_region(run, rng, fault):
     region = rng.choice(run.cluster.regions[1:])
@@ -369,6 +383,7 @@ operation("erase")(erasure.erase_and_search)
 _INDEX_COMMANDS = "FT.CREATE", "FT.ALTER", "FT.ALIASADD", "FT.ALIASUPDATE", "FT.ALIASDEL", "FT.DROPINDEX"
 operation("reindex", *_INDEX_COMMANDS, quiet=True)(search.drop_and_create)
 operation("hand off", needs=lambda shape: shape.nodes >= REPLICAS and not shape.mixed, quiet=True)(handoffs.hand_off)
+operation("safeguards", needs=lambda shape: not shape.mixed, quiet=True)(safeguards.check)
 operation("limited user")(users.limit_user)
 operation("race", needs=races.is_possible, quiet=True)(races.race)
 operation("partition", needs=partitions.is_possible, quiet=True)(partitions.partition)
