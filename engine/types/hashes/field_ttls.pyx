@@ -227,7 +227,7 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
     return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, written, 0, True)
 
 
-cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
+cdef int _put_value_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
     if deadline > 0:
         deadline = _loaded_deadline(keys, field)
@@ -236,7 +236,17 @@ cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogi
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
         if not is_stable and shares_lifetimes(keys, keys.loaded_key()):
             status = status or _put_mark(keys, field, FIELD_CUT_ORIGIN, timestamp_at(deadline), 0)
-    return status or put_field_ttl(keys, field, 0)
+    return status
+
+
+cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
+    return _put_value_end(keys, field, is_stable) or put_field_ttl(keys, field, 0)
+
+
+cdef int _put_restart(Keyspace keys, Slice field) noexcept nogil:
+    """As an HPERSIST, so that the new counter's increments carry runs whether or not a compaction has run."""
+    cdef int status = _put_value_end(keys, field, False)
+    return status or _put_ttl_write(keys, field, keys.clock.now_ms(), FIELD_PERSISTS | FIELD_CONTINUES, 0)
 
 
 cdef int _has_ended(Keyspace keys, Slice field, bint creates) noexcept nogil:
@@ -259,7 +269,10 @@ cdef int begin_fields(
             break
         status = _has_ended(keys, names[i * step], creates) if names[i * step].size <= <size_t>MAX_KEY else 0
         if status > 0:
-            status = delta_begin(keys) or put_field_end(keys, names[i * step], False) or delta_end(keys)
+            if creates and may_share_lifetimes(keys, key):
+                status = delta_begin(keys) or _put_restart(keys, names[i * step]) or delta_end(keys)
+            else:
+                status = delta_begin(keys) or put_field_end(keys, names[i * step], False) or delta_end(keys)
             kind = keys.begin_as(key, KIND_MAP)
         if status < 0:
             return status
