@@ -39,15 +39,16 @@ cdef inline int64_t field_run_deadline(const Element* field, const Row* row) noe
     return run.floor_total if run != NULL and run.floor_fraction and run.floor > row.floor else 0
 
 
-cdef inline Dot field_birth(const Element* field) noexcept nogil:
-    """The newest write of the field's value or, without one, the newest increment that has created it; or 0."""
+cdef inline Dot field_birth(const Element* field, bint newest) noexcept nogil:
+    """The newest write of the field's value or, without one, the oldest or newest increment that created it."""
     cdef Dot birth = field.dots[field.size - 1].dot if field.size else Dot(0, 0)
     cdef const Row* row
     cdef size_t i
     for i in range(0 if field.size else field.row_count):
         row = &field.rows[i]
-        if row_live(row) and row.floor_total == FIELD_CREATED and row.floor >= birth.timestamp:
-            birth = Dot(row.origin, row.floor + 1)
+        if row_live(row) and row.floor_total == FIELD_CREATED:
+            if birth.timestamp == 0 or (row.floor >= birth.timestamp) == newest:
+                birth = Dot(row.origin, row.floor + 1)
     return birth
 
 

@@ -77,7 +77,7 @@ cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field
     cdef int status = _look_up(&lookup, lsm, key, NULL, KIND_FIELD_TTL, name)
     cdef FieldTtl ttl = resolve_field_ttl(&lookup.element) if status > 0 else FieldTtl(status, 0, 0, 0)
     _release(&lookup)
-    if status > 0 and dot_compare(field_birth(field), Dot(ttl.origin, ttl.basis)) > 0:
+    if status > 0 and dot_compare(field_birth(field, False), Dot(ttl.origin, ttl.basis)) > 0:
         return 0
     return 0 if ttl.flags & FIELD_PERSISTS else ttl.deadline
 

@@ -246,15 +246,21 @@ cdef int join_lifetime(Head* mine, const Head* theirs) noexcept nogil:
 # ---- the rule ----
 
 
-cdef Dot newest_added(const Head* head) noexcept nogil:
+cdef inline Dot _newest_element(const Head* head) noexcept nogil:
     cdef Dot newest = Dot(0, 0)
+    cdef int i
+    for i in range(head.collection_count):
+        if head.collections[i].newest.timestamp > newest.timestamp:
+            newest = head.collections[i].newest
+    return newest
+
+
+cdef Dot newest_added(const Head* head) noexcept nogil:
+    cdef Dot newest = _newest_element(head)
     cdef size_t i
     for i in range(head.size):
         if head.rows[i].counter > newest.timestamp:
             newest = Dot(head.rows[i].origin, head.rows[i].counter)
-    for i in range(<size_t>head.collection_count):
-        if head.collections[i].newest.timestamp > newest.timestamp:
-            newest = head.collections[i].newest
     return newest
 
 
@@ -372,7 +378,7 @@ cdef void _admit_late_writes(const Head* head, Lifetime* life, int64_t spare_ms)
         if entry.is_run and entry.dot.timestamp >= life.end:
             has_run, only_counts, spare_ms = True, only_counts and entry.written < life.end, max(spare_ms, entry.spare)
         # A creator's increments of a string leave no run.
-        has_run |= entry.is_first and entry.until == life.deadline and head.collection_count == 0
+        has_run |= entry.is_first and entry.until == life.deadline and _newest_element(head).timestamp < life.end
     if timestamp_at(spare_ms) <= newest:
         # A rate limiter sets its TTL once. Increments that have missed it must not make the key permanent.
         if has_run and only_counts:

@@ -124,7 +124,7 @@ cdef int _put_ttl_write(Keyspace keys, Slice field, int64_t time_ms, int flags, 
 cdef int _put_shared_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int64_t current_ms) noexcept nogil:
     """Give the loaded field a TTL, or none."""
     cdef const Element* element = &keys.element
-    cdef uint64_t written = field_birth(element).timestamp
+    cdef uint64_t written = field_birth(element, True).timestamp
     cdef int flags = FIELD_PERSISTS * (not deadline_ms) | FIELD_CONTINUES * (element.size == 0)
     cdef bint has_counted = False
     cdef size_t i
@@ -168,7 +168,13 @@ cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil:
         if own == NULL:
             return Status.ERR_MEMORY
         own.counter, own.is_hidden = keys.clock.last, False
-    return <int>min(deadline, 0) or put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
+    cdef int status = <int>min(deadline, 0) or put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
+    if status or deadline or (status := keys.load_element(KIND_FIELD_TTL, field)) <= 0:
+        return status
+    # A TTL that the field's birth has outdated would apply to those increments.
+    if resolve_field_ttl(element).flags & FIELD_PERSISTS or not may_share_lifetimes(keys, keys.loaded_key()):
+        return Status.OK
+    return _put_ttl_write(keys, field, keys.clock.now_ms(), FIELD_PERSISTS | FIELD_CONTINUES, 0)
 
 
 cdef int _is_stably_deleted(Keyspace keys, Slice field) noexcept nogil:

@@ -236,6 +236,34 @@ def test_a_limiter_ends_although_its_creator_misses_the_ttl(request_):
     assert a.kind(KEY) == b.kind(KEY) == "none"
 
 
+def test_a_limiter_ends_although_one_store_has_not_collected_the_keys_earlier_type():
+    a, b = sharing(2, keys=())
+    a.set(KEY).add(b"member")
+    a.delete(KEY)
+    exchange(a, b)
+    a.raise_horizon(a.applied)
+    a.compact_all(keep_log=True)
+    access.increment(a, KEY, 1)
+    send_changes(a, b)
+    b.expire(KEY, 10)
+    at(20, a, b)
+    access.increment(a, KEY, 1)
+    exchange(a, b)
+    assert a.kind(KEY) == b.kind(KEY) == "none"
+
+
+@every_request
+def test_a_creation_takes_20_bytes_until_it_is_collected(request_):
+    db, without = replicas()
+    without.enable_lifetime_records(False)
+    for each in (db, without):
+        request_(each)
+    assert 0 < len(db.key_state(STATE)) - len(without.key_state(STATE)) <= 20
+    for each in (db, without):
+        collect_garbage(each)
+    assert len(db.key_state(STATE)) == len(without.key_state(STATE))
+
+
 @every_request
 def test_a_limiter_ends_although_its_creator_had_met_no_other_store(request_):
     a, b = replicas()

@@ -189,6 +189,32 @@ def test_a_counter_in_place_of_a_field_without_a_ttl_does_not_get_a_concurrent_o
 
 
 @every_path
+def test_a_concurrent_creation_does_not_bring_expired_increments_back(meet):
+    a, b = sharing(2, keys=())
+    a.map(KEY).increment(FIELD, 5)
+    expire(a, 10)
+    at(20, a, b)
+    b.map(KEY).increment(FIELD, 1)
+    meet(a, b)
+    assert shown(20, a, b) == {None}
+
+
+@every_path
+def test_a_delete_does_not_give_an_outdated_ttl_to_the_increments_that_survive_it(meet):
+    a, b = sharing(2, keys=())
+    a.map(KEY).increment(FIELD, 1)
+    exchange(a, b)
+    expire(b, 10)
+    del a.map(KEY)[FIELD]
+    a.map(KEY).increment(FIELD, 10)
+    meet(a, b)
+    del b.map(KEY)[FIELD]
+    a.map(KEY).increment(FIELD, 100)
+    meet(a, b)
+    assert shown(20, a, b) == {b"100"}
+
+
+@every_path
 def test_counters_that_start_anew_get_the_longest_of_their_ttls(meet):
     a, b = sharing(2, keys=())
     a.map(KEY)[FIELD] = b"1"
