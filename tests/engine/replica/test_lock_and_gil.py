@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.support import ROOT
+
 # A process of its own, because the deadlock stops every Python thread.
 PROGRAM = """
 import faulthandler, sys, threading, time
@@ -69,8 +71,8 @@ def output_of(program, folder):
     return done.stdout, done.stderr
 
 
-def test_no_finalizer_runs_under_the_lock_of_the_log(tmp_path):
-    assert output_of(FINALIZERS, tmp_path) == ("1\n", "")
+def test_no_finalizer_runs_under_the_lock_of_the_log():
+    assert output_of(FINALIZERS, ROOT) == ("1\n", "")
 
 
 @pytest.mark.slow
