@@ -481,6 +481,8 @@ def test_a_quota_holds_for_all_regions_together(regions: Regions) -> None:
 
 
 def test_concurrent_swaps_and_edits_have_one_winner_and_the_losing_swap_comes_back(regions: Regions) -> None:
+    # By default RENAME and APPEND run at the home, and so never conflict.
+    regions.command("config", "set", "buckets.swap:.ordering=local", "--yes")
     with ExitStack() as stack:
         clients = regions.clients(stack)
         bitmap = b"\0" * 100_000
