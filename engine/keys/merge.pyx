@@ -171,6 +171,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
     cdef int64_t partial_before = head_partial_deadline(&keys.head)
+    # The first change of a permanent replacement outlasts the TTL of the value that its last one defeats.
+    cdef int64_t held_ms = deadline_before or (keys.head.lifetime.outlasted if keys.head.has_record else 0)
     cdef bint was_mixed = _has_several_kinds(&keys.head)
     cdef bint known, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
@@ -229,7 +231,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         if status < 0:
             return status
     if keys.notes.taken.size > noted:
-        note_expiry_times(keys, noted, change, deadline_before)
+        note_expiry_times(keys, noted, change, held_ms)
     if keys.key.data[0] == SPACE_USER:
         keys.user_change_count += 1
         if keys.changes.consumers != NULL:
