@@ -11,6 +11,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from tests.apps.test_ordering import deployed
 from tests.cluster.failover.test_witness import FAILOVER_SECONDS, SECONDS, lost, two_regions, wait_voting
 from tests.cluster.processes import HOST
 from tests.support import eventually
@@ -73,6 +74,20 @@ def test_a_command_does_not_run_after_its_client_has_timed_out(tmp_path):
         assert cluster.command("r1", 0, "LPOP", "jobs") == b"second"
 
 
+def test_a_command_runs_at_the_new_home_although_its_region_lacked_the_last_writes_of_the_lost_one(tmp_path):
+    with deployed(tmp_path, (3, 1, 1)) as cluster, ThreadPoolExecutor(1) as pool:
+        cluster.wait_voters()
+        assert cluster.command("r2", 0, "SET", "first", 1, "NX")
+        client = redis.Redis(HOST, cluster.first_up("r2").redis_port, retry=Retry(NoBackoff(), 0), socket_timeout=60)
+        with lost(cluster, "cut", "r0", "r2"), client:
+            taken = pool.submit(client.set, "lock", 1, nx=True)
+            time.sleep(0.2)
+            cluster.command("r0", 0, "SET", "last", 1)
+            eventually(lambda: cluster.command("r1", 0, "GET", "last"))
+            cluster.kill(cluster.up("r0"))
+            assert taken.result()
+
+
 def test_no_job_is_lost_or_repeated_and_no_lock_is_shared(tmp_path):
     with two_regions(tmp_path, 3) as cluster, ThreadPoolExecutor(4) as pool:
         wait_voting(cluster)
@@ -81,7 +96,11 @@ def test_no_job_is_lost_or_repeated_and_no_lock_is_shared(tmp_path):
             homes = cluster.get(cluster.first_up("r1"), "/v1/homes/ordered")
             return next((each["region"] for each in homes if each["failover"] == "automatic"), None)
 
-        assert eventually(home, seconds=SECONDS) == "r0"
+        # Any region may have claimed the home.
+        eventually(home, seconds=SECONDS)
+        cluster.must("home", "move", "--ordered", "all", "r0", at="r0")
+        cluster.must("home", "clear", "--ordered", "all", at="r0")
+        eventually(lambda: home() == "r0", seconds=SECONDS)
         assert "no region" in cluster.tool("home", "move", "--ordered", "all", "r11", at="r1")[1]
         cluster.command("r1", 0, "RPUSH", "jobs", *range(JOBS))
         assert cluster.command("r1", 0, "LPOP", "jobs") == b"0"

@@ -397,7 +397,7 @@ class HomeForwarder:
                     self._lags.pop(home, None)
                 if (result.replies or result.by_index) and not await self._catch_up(shipment, result, math.inf):
                     shipment.withheld = result
-                    return self._given_up(shipment)
+                    return await self._given_up(shipment)
                 return result
         return _NOT_RUN
 
@@ -448,7 +448,7 @@ class HomeForwarder:
                 heard_at = trio.current_time()
             else:
                 return result
-        return self._given_up(shipment)
+        return await self._given_up(shipment)
 
     async def _catch_up(self, shipment: _Shipment, result: Result, deadline: float) -> bool:
         """Wait until this region has the frontier of a result, for as long as its home answers."""
@@ -477,14 +477,18 @@ class HomeForwarder:
             cuts += [each.get(shipment.leader.origin, 0) for each in ends]
         return max(cuts, default=None)
 
-    def _given_up(self, shipment: _Shipment) -> Result:
+    async def _given_up(self, shipment: _Shipment) -> Result:
         """The result of an attempt whose home cannot be asked."""
         cut, origin = self._cut_of(shipment), shipment.leader.origin
         if cut is None or not origin or not isinstance(shipment.work, Forward):
             return Result(Status.UNKNOWN)
         # The new home also adopts what other regions hold beyond the cut.
-        if max(cut, applied := self._store.applied.get(origin, 0)) <= shipment.since:
+        if max(cut, self._store.applied.get(origin, 0)) <= shipment.since:
             return _NOT_RUN
+        # A third region may still be relaying the lost leader's last writes.
+        deadline = trio.current_time() + ASKED_SECONDS
+        while (applied := self._store.applied.get(origin, 0)) < cut and trio.current_time() < deadline:
+            await trio.sleep(SEARCH_SECONDS)
         keys = {key for _, keys, writes in shipment.commands() if writes for key in keys}
         skipped = bool(shipment.work.flags & CONTEXT)
         commands = [words[skipped:] for words in RespParser().feed(shipment.work.requests)]
