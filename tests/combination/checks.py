@@ -231,6 +231,8 @@ def next_failure(run, rng):
         victims = cluster.up(region := rng.choice(cluster.regions))
         writers = [each for each in writers if each.region != region and not each.lane.failover]
         writers, has_majority = [each for each in writers if each.lane.level not in GLOBAL_LEVELS], False
+        # Without a witness the status has said that this stops ordered commands.
+        run.sends_scripts = False
     else:
         return
     cluster.kill(victims)

@@ -70,7 +70,7 @@ class Client(Worker):
 
     def maybe_undeclared(self, command, key, *arguments):
         """The words of a GET or SET of a tagged key, at times as a script that declares only another key."""
-        if self.lane.level == "SERIAL" or self.rng.random() < 0.7:
+        if self.lane.level == "SERIAL" or self.rng.random() < 0.7 or not self.run.sends_scripts:
             return command, key, *arguments
         return "EVAL_RO" if command == "GET" else "EVAL", SCRIPT, 1, key + b".declared", command, key, *arguments
 
@@ -106,7 +106,7 @@ class Writer(Client):
         for key in sorted(self.undecided):
             self.connection.call("EXISTS", key)
             self.undecided.remove(key)
-        if self.lane.level != "SERIAL" and not self.lane.is_cache:
+        if self.lane.level != "SERIAL" and not self.lane.is_cache and self.run.sends_scripts:
             key = self.lane.key("absent")
             self.connection.pipeline([(*call, 1, key, "EXISTS", key) for call in CALLS.items()])
         if self.lane.is_cache:

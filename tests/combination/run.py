@@ -47,6 +47,7 @@ class Run:
     """
 
     no_fault = nullcontext()
+    sends_scripts = True
 
     def __init__(self, plan, folder, *, python=sys.executable, old_python=None, timed=False, progress=lambda _: None):
         self.plan, self.ledger, self.load = plan, Ledger(), Load(self)
