@@ -486,13 +486,11 @@ class HomeForwarder:
         if max(cut, self._store.applied.get(origin, 0)) <= shipment.since:
             return _NOT_RUN
         # A third region may still be relaying the lost leader's last writes.
-        deadline = trio.current_time() + ASKED_SECONDS
-        while (applied := self._store.applied.get(origin, 0)) < cut and trio.current_time() < deadline:
-            await trio.sleep(SEARCH_SECONDS)
+        await self._logs.reach(Frontier({origin: cut}), Level.ONE, trio.current_time() + ASKED_SECONDS)
         keys = {key for _, keys, writes in shipment.commands() if writes for key in keys}
         skipped = bool(shipment.work.flags & CONTEXT)
         commands = [words[skipped:] for words in RespParser().feed(shipment.work.requests)]
-        can_tell = cut <= applied and not self._frontend.quorums.sharded
+        can_tell = cut <= self._store.applied.get(origin, 0) and not self._frontend.quorums.sharded
         is_lost = can_tell and left_no_effect(self._store, commands, keys, origin, shipment.since)
         return _NOT_RUN if is_lost else Result(Status.UNKNOWN)
 
