@@ -59,6 +59,11 @@ cdef enum:
     RECORD_BYTES_MAX = 19 + ENTRY_BYTES_MAX
 
 
+cdef extern from *:
+    # As a return type, it makes the compiler specialize a function for each caller. Most of them have no TTL.
+    ctypedef int inlined_int "__attribute__((always_inline)) int"
+
+
 cdef struct Update:
     Dot dot
     Slice head                   # the new one
@@ -232,10 +237,16 @@ cdef int _find_plain(
 
 
 cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noexcept nogil:
-    return set_plain(keys, key, key_hash, value, 0, False)
+    return _set_plain(keys, key, key_hash, value, 0, False)
 
 
 cdef int set_plain(
+    Keyspace keys, Slice key, uint64_t key_hash, Slice value, int64_t deadline_ms, bint if_absent
+) noexcept nogil:
+    return _set_plain(keys, key, key_hash, value, deadline_ms, if_absent)
+
+
+cdef inline inlined_int _set_plain(
     Keyspace keys, Slice key, uint64_t key_hash, Slice value, int64_t deadline_ms, bint if_absent
 ) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
@@ -429,7 +440,7 @@ cdef inline Dot _next_dot(Keyspace keys) noexcept nogil:
     return Dot(keys.own_origin, keys.clock.tick())
 
 
-cdef int _write_register(
+cdef inline inlined_int _write_register(
     Keyspace keys, Plain* plain, Dot dot, Slice value, bint tombstone, Slice record, Slice tail, int64_t deadline
 ) noexcept nogil:
     """The last three belong to a TTL: the head's record, and the parts behind the register."""
@@ -466,7 +477,7 @@ cdef int _write_register(
 
 
 # What delta_begin, a part, merge_change and add_change come to: 1 or an error.
-cdef int _write_plain(Keyspace keys, Plain* plain, const Update* update) noexcept nogil:
+cdef inline inlined_int _write_plain(Keyspace keys, Plain* plain, const Update* update) noexcept nogil:
     cdef Buffer* group = &keys.log.group
     cdef Dot dot = update.dot
     cdef size_t size = CHANGE_HEAD + (1 if plain.name.size < 0x80 else 2) + plain.name.size
