@@ -92,6 +92,15 @@ cdef bint _only_reads(Connection* c) noexcept nogil:
     return command != NULL and (command.family == Family.FAMILY_READ or strcmp(command.text, b"ping") == 0)
 
 
+cdef bint _retries_write(Connection* c) noexcept nogil:
+    """Whether a woken client is about to pop. Unless it runs at once, a later command gets its item."""
+    cdef size_t consumed = 0
+    if c.request.size == 0 or c.pending.awaits != AWAITS_ATTEMPT:
+        return False
+    cdef int parsed = parser_next(&c.parser, c.request.data, c.request.size, &consumed)
+    return parsed == Parsed.PARSE_COMMAND and not _only_reads(c)
+
+
 cdef inline uint64_t _block_reads(Store store) noexcept nogil:
     return store.keyspace.lsm.cache.hits + store.keyspace.lsm.cache.misses
 
@@ -238,6 +247,7 @@ cdef class Executor:
             if turns == COMMANDS_PER_TURN_MAX or is_skipped(c) or (
                 (turns >= look_at or self.took_long) and self.round.is_over()
                 and (has_sequel(c) or not self.round.has_time_to_read())
+                and not (self.waking and turns == 0 and _retries_write(c))
             ):
                 stopped = True
                 break

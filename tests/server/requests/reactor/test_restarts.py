@@ -300,6 +300,16 @@ def test_a_woken_client_waits_for_the_disk_and_keeps_its_turn(tmp_path, wait, wa
         assert (disk.stalls, node.host.frontend.statistics()["disk_stalls"]) == ([], 0)
 
 
+def test_a_woken_client_keeps_its_turn_after_the_round_has_run_out(tmp_path):
+    with ExitStack() as stack:
+        node = Node(stack, tmp_path)
+        blocked = stack.enter_context(node.host.connect())
+        blocked.send(request("blpop", "jobs", 0))
+        eventually(lambda: node.host.frontend.tick() >= 0 and node.host.frontend.statistics()["blocked_clients"])
+        # The push alone outlasts a round.
+        assert node.run([["lpush", "jobs", *range(20_000), "first"], ["lpop", "jobs"]])[1] == b"$5\r\n19999\r\n"
+
+
 def test_woken_clients_that_wait_for_the_disk_keep_their_order(tmp_path):
     with ExitStack() as stack:
         twins = Twins(stack, tmp_path)
