@@ -231,8 +231,8 @@ def next_failure(run, rng):
         victims = cluster.up(region := rng.choice(cluster.regions))
         writers = [each for each in writers if each.region != region and not each.lane.failover]
         writers, has_majority = [each for each in writers if each.lane.level not in GLOBAL_LEVELS], False
-        # Without a witness the status has said that this stops ordered commands.
-        run.sends_scripts = False
+        # Without a witness, the status has said that the loss of their home stops ordered commands.
+        run.sends_scripts = all(each["region"] != region for each in cluster.get(victims[0], "/v1/homes/ordered"))
     else:
         return
     cluster.kill(victims)

@@ -13,7 +13,7 @@ from redis.retry import Retry
 
 from tests.apps.test_ordering import deployed
 from tests.cluster.failover.test_witness import FAILOVER_SECONDS, SECONDS, lost, two_regions, wait_voting
-from tests.cluster.processes import HOST
+from tests.cluster.processes import HOST, http_get
 from tests.support import eventually
 
 pytestmark = pytest.mark.soak
@@ -78,10 +78,17 @@ def test_a_command_runs_at_the_new_home_although_its_region_lacked_the_last_writ
     with deployed(tmp_path, (3, 1, 1)) as cluster, ThreadPoolExecutor(1) as pool:
         cluster.wait_voters()
         assert cluster.command("r2", 0, "SET", "first", 1, "NX")
-        client = redis.Redis(HOST, cluster.first_up("r2").redis_port, retry=Retry(NoBackoff(), 0), socket_timeout=60)
+        node = cluster.first_up("r2")
+
+        def round_trips():
+            lines = http_get(node.http_port, "/metrics")[1].splitlines()
+            return [line for line in lines if line.startswith(b"everwrite_home_round_trips_total")]
+
+        before = eventually(round_trips)
+        client = redis.Redis(HOST, node.redis_port, retry=Retry(NoBackoff(), 0), socket_timeout=60)
         with lost(cluster, "cut", "r0", "r2"), client:
             taken = pool.submit(client.set, "lock", 1, nx=True)
-            time.sleep(0.2)
+            eventually(lambda: round_trips() != before, what="the command is on its way")
             cluster.command("r0", 0, "SET", "last", 1)
             eventually(lambda: cluster.command("r1", 0, "GET", "last"))
             cluster.kill(cluster.up("r0"))
