@@ -5,8 +5,6 @@ code. A subclass of ModuleType could forward it, but would make every `module.fu
 docs/internals/build.md.
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import sys

@@ -3,8 +3,6 @@
 Each message names what was wrong, where, and what to do about it.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 

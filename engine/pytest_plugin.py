@@ -1,7 +1,5 @@
 """The `everwrite_lab` fixture. Enable it in conftest.py with `pytest_plugins = ["everwrite.pytest_plugin"]`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

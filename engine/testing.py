@@ -3,8 +3,6 @@
 `everwrite.pytest_plugin` offers it as a fixture.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

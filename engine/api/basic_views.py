@@ -1,7 +1,5 @@
 """Handles on counters, sets and maps, which the methods `counter`, `set` and `map` of a `Database` return."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping, ValuesView
 

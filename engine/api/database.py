@@ -3,8 +3,6 @@
 Programs get an `embedded.Database`, which wraps this class and has only its documented methods.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@
 >>> db.close()
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from datetime import timedelta

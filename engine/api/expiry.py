@@ -1,7 +1,5 @@
 """When an embedded store removes expired keys. A server's node decides that in `replicator/cleanup/expiry.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from everwrite.bindings import access

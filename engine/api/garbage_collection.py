@@ -1,7 +1,5 @@
 """Garbage collection of an embedded store: its reports to other stores, and the horizon that theirs allow."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The handle on a JSON document, made by `Database.json`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, ClassVar, Literal, TypeVar
 

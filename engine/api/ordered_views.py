@@ -3,8 +3,6 @@
 Made by the methods `sorted_set`, `bounded_counter` and `sequence` of a `Database`.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import ClassVar, Literal, NoReturn, SupportsIndex, overload

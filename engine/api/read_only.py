@@ -1,7 +1,5 @@
 """`everwrite.open(path, read_only=True)`: a store that follows its writer, on request or by a thread."""
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """The messages of a reconciliation, and their bytes; docs/internals/protocols/reconcile.md shows the layout."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

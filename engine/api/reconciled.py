@@ -1,7 +1,5 @@
 """The result of a reconciliation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Final
 

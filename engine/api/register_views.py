@@ -3,8 +3,6 @@
 Made by the methods `multi`, `flag`, `max`, `min` and `hyperloglog` of a `Database`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import ClassVar, Literal
 

@@ -1,7 +1,5 @@
 """`Database.snapshot`: a frozen moment of a store as a read-only mapping."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from everwrite.api.database import Database

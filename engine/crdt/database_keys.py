@@ -1,7 +1,5 @@
 """The stored keys of the Redis databases, for Python; databases.pxd has the format, ids and native functions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = [

@@ -8,8 +8,6 @@ its writer's log, and every stream carries all incarnations of a store in that o
 stores too, so a vector that covers an anchor means the same without those positions.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from itertools import groupby

@@ -6,8 +6,6 @@ Who has a `TokenKey` signs tokens with it and can tell whether one was made with
 has told them. Without keys tokens have a checksum in its place, which finds damage.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -1,7 +1,5 @@
 """How far a store has come with each origin's updates, as it shows it."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Buffer, ItemsView, Iterator, KeysView, Mapping
 from typing import Self

@@ -4,8 +4,6 @@ JSONPath libraries follow RFC 9535, which rejects paths that RedisJSON's clients
 `=~ "pattern"`, and they cannot bound the work of a query.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final, NamedTuple, NoReturn

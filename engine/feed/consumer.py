@@ -1,7 +1,5 @@
 """What `watch` returns: an endless iterator of events that knows its cursor."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

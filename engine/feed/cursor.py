@@ -1,7 +1,5 @@
 """Where a consumer stands in a change feed. docs/internals/formats/cursor.md has the encoding."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Sequence

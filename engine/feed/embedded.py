@@ -1,7 +1,5 @@
 """The change feed of an embedded store."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

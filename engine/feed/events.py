@@ -1,7 +1,5 @@
 """The events of a change feed, and their encodings."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from math import isfinite

@@ -1,7 +1,5 @@
 """The transitions of a feed that the embedded store and the server share: starting, rewinding, and their events."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace

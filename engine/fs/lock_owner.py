@@ -3,8 +3,6 @@
 Three lines: process id, when it took the lock (Unix seconds), its command line. Nothing is decided by them.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

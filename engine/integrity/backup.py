@@ -5,8 +5,6 @@ begun from it, restored or opened as it stands, is a new origin, because the sto
 goes on with the old one.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterable

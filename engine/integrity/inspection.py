@@ -1,7 +1,5 @@
 """What is wrong with the files of a store, one by one. Nothing here changes anything."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds files of a newer release before a repair, a salvage or a restore could mistake them for damage."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ A new file of the server must be added here; tests/cluster/data_transfer/test_re
 real nodes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

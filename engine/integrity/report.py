@@ -1,7 +1,5 @@
 """What an inspection of a store found: `Database.verify`, and `everwrite doctor`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Verifies the checksums of an open store's files in small steps, which the caller paces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final, NamedTuple

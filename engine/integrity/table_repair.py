@@ -5,8 +5,6 @@ Until then reads of these fail, so they never look deleted, and a crash leaves t
 docs/internals/protocols/repair.md has the argument.
 """
 
-from __future__ import annotations
-
 import shutil
 from bisect import bisect
 from collections import Counter

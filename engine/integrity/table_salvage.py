@@ -1,7 +1,5 @@
 """Reads what is left of a damaged table file, and names the key ranges that are not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from everwrite.errors import StorageError

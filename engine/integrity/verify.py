@@ -1,7 +1,5 @@
 """Inspection of an open store, whole."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from everwrite.bindings.frozen import FrozenStore

@@ -1,7 +1,5 @@
 """What the options of a store may be."""
 
-from __future__ import annotations
-
 import operator
 import os
 from collections.abc import Collection

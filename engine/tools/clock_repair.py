@@ -8,8 +8,6 @@ at the cutoff: origins, causal contexts and what peers have applied all remain v
 Stores that were ahead together have exchanged future timestamps and need the same renumbering.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Iterable, Sequence

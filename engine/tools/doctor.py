@@ -6,8 +6,6 @@ the keys over as whole states, the way another store would get them in a resync.
 has lost what says where its blocks are, these are looked for one by one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -8,8 +8,6 @@ side, is written there, by a store as its own.
 Either side is one store or several, which may share the keys out: of a key those count that have its partition in full.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

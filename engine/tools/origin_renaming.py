@@ -4,8 +4,6 @@ Each node that holds the later run notes the replacements in its store when it f
 docs/internals/formats/identity.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgpack

@@ -1,7 +1,5 @@
 """Exponential backoff, without a clock: the caller counts its failures and does the waiting."""
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

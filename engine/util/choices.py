@@ -1,7 +1,5 @@
 """Enumerated values and switches, in any case."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The syntax of network addresses, shared by the client, the command line and the server."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

@@ -1,7 +1,5 @@
 """Limits that the operating system puts on this process: file descriptors and cgroup memory."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -1,7 +1,5 @@
 """Text for terminals and logs: escaping, and aligned tables."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 __all__ = ["columns", "escape", "escape_lines"]

@@ -1,7 +1,5 @@
 """TLS contexts for clients: the Python client, the CLI, webhooks and etcd."""
 
-from __future__ import annotations
-
 import os
 import ssl
 

@@ -1,7 +1,5 @@
 """The error of a reader that meets damage in the log of an open store."""
 
-from __future__ import annotations
-
 from everwrite.errors import LogCutError
 
 __all__ = ["LogDamageError"]

@@ -4,8 +4,6 @@ The writer stores the position after each sync, without syncing it. It is theref
 and a lower bound after a reboot. docs/internals/formats/wal.md has the format.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

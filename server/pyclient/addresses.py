@@ -1,7 +1,5 @@
 """Where servers are: addresses, grouped by region, and the URLs that name them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

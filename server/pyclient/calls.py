@@ -1,7 +1,5 @@
 """What the blocking and the asynchronous client share: settings, sessions, and calls of several steps."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from ssl import SSLContext

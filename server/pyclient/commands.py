@@ -3,8 +3,6 @@
 The methods of the clients and of pipelines are made from these functions, so that all have the same.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Gives each process its own connection pool, so that parent and child never share a socket after fork()."""
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

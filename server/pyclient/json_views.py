@@ -1,7 +1,5 @@
 """The client's view of a JSON document. Values are encoded and decoded with the standard library's `json`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Literal, Unpack

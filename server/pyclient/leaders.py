@@ -3,8 +3,6 @@
 Any node forwards commands to their leader, so a wrong or missing answer costs one hop and never changes a result.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Locks that one client holds at a time, in all regions: a register that is compared and set at the level SERIAL."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

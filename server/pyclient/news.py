@@ -1,7 +1,5 @@
 """What a node tells of where the others are: the section `nodes` of INFO, as docs/reference/redis.md has it."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from dataclasses import dataclass

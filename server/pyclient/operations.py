@@ -1,7 +1,5 @@
 """The operations that clients, sessions and pipelines have."""
 
-from __future__ import annotations
-
 from everwrite.client import commands
 from everwrite.client.basic_views import (
     BloomFilter,

@@ -1,7 +1,5 @@
 """The client's views of a key as a list or a sorted set."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Literal, Unpack

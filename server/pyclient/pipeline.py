@@ -1,7 +1,5 @@
 """Many commands in one round trip: recorded first, then sent together."""
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from everwrite.client.commands import Command

@@ -3,8 +3,6 @@
 It is written once, as coroutines over a `Transport`. The blocking client's transport never suspends them.
 """
 
-from __future__ import annotations
-
 import select
 import threading
 import weakref

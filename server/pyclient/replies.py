@@ -1,7 +1,5 @@
 """Error replies: which exception each is, whether the command was applied, and whether another node could do better."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 result, or thrown `Unconnected` or `Lost`. `pool.Pool` is the loop around it; tests drive it with their own clock.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

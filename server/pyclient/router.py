@@ -4,8 +4,6 @@ Sans-I/O: time and randomness are passed in. Requests go to their leader if ther
 a client keeps to one node while that answers, its *usual* node; different clients start at different nodes.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

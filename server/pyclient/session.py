@@ -1,7 +1,5 @@
 """What a session carries: the tokens of what it has read and written. Sans-I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from everwrite.crdt.tokens import fewest_tokens

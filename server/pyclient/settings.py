@@ -1,7 +1,5 @@
 """The settings of both clients, their defaults, and their parsing."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -1,7 +1,5 @@
 """A client's TLS settings."""
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 from ssl import SSLContext
 from typing import Any, Final, Self

@@ -3,8 +3,6 @@
 hiredis does the framing of RESP3. Here is what the connection is set to, and how requests are numbered.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from typing import Any, Final

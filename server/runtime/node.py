@@ -8,8 +8,6 @@ Invariant: after the store has failed, nothing is served any more: the process e
 the cause is a damaged table, repairs it and assembles a new node.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import logging

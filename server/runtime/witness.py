@@ -1,7 +1,5 @@
 """The process of a witness: the I/O shell of control/witness/voter.py. It has none of a node's subsystems."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import ssl

@@ -1,7 +1,5 @@
 """What the client's node sends with EW.QUERY, and what it gets back."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

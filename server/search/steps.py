@@ -1,7 +1,5 @@
 """Search work is written as generators that yield between bounded steps, so that it needs no event loop of its own."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import islice

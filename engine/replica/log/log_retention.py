@@ -3,8 +3,6 @@
 An entry of the index is a log position with the applied vector there. Streams start at an entry.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Frames the states of named keys as batches: for reconciliation, its system entries, and ring migration."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

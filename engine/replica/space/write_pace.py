@@ -4,8 +4,6 @@ Writers may use the headroom up no faster than exponentially. Their rate thus fa
 compaction keeps up, without a measurement of compaction. Sans-I/O. Thread safety: none.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["WritePace", "paced_rate"]

@@ -1,7 +1,5 @@
 """The audit log: failed logins, denied commands and administrative actions. It never gets a secret."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import logging

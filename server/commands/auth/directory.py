@@ -1,7 +1,5 @@
 """The users of a node: those in the store's replicated system registers, and the node's own passwords for `default`."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Each store that edits a user keeps a `History`; docs/internals/formats/users.md has the format and the merge rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final

@@ -3,8 +3,6 @@
 Each password is hashed once, right or wrong. Clients that repeat an outdated one neither queue nor count as guessers.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from dataclasses import dataclass, field

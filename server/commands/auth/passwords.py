@@ -1,7 +1,5 @@
 """Password hashing, and the password file of the user `default`."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Users and Redis's ACL rule language. docs/internals/formats/users.md has the stored form."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The command table: loads the rows of every family into the native dispatcher."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path

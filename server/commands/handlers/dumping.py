@@ -1,7 +1,5 @@
 """DUMP and RESTORE: keys to and from the values of `everwrite.server.commands.rdb`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access

@@ -1,7 +1,5 @@
 """The `event` column of a row, for commands whose keyspace events depend on their arguments or their reply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The times of recent flushes, which the log otherwise has only as deletes. Each store writes a system register."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final

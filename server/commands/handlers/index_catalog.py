@@ -1,7 +1,5 @@
 """The definitions and aliases of search indexes, in system registers; docs/internals/search.md has the format."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

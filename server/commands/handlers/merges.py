@@ -1,7 +1,5 @@
 """The `merge` column of a row: where a write runs, what concurrent ones in several regions give, and common rules."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

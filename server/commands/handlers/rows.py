@@ -1,7 +1,5 @@
 """`Row`, the definition of a command, from which dispatch, routing, ACLs, COMMAND and the reference derive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 

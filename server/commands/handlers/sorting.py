@@ -1,7 +1,5 @@
 """SORT and SORT_RO."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import product
 from typing import TYPE_CHECKING, Any, Final

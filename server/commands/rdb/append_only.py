@@ -1,7 +1,5 @@
 """Redis's append-only files (AOF): commands in RESP, and the manifest that lists the files of a directory."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Divides the items of a write among Redis commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """RDB files: a header, records that each begin with an opcode or a type byte, and a CRC-64."""
 
-from __future__ import annotations
-
 import enum
 import os
 import re

@@ -3,8 +3,6 @@
 A type declares this with `DataType.foreign`. Transfers then name each such key before they write anything.
 """
 
-from __future__ import annotations
-
 from typing import BinaryIO, Final, NamedTuple
 
 from everwrite.server.commands.rdb.values import MODULE_NAME_LETTERS

@@ -1,7 +1,5 @@
 """The strings in which Redis keeps a HyperLogLog: a 16-byte header and 16,384 registers, dense or sparse."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads one key with ordinary commands. The forms in `commands/types/` know which."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any

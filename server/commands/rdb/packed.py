@@ -1,7 +1,5 @@
 """Redis's compact containers, which RDB embeds as strings: listpacks, ziplists and integer sets."""
 
-from __future__ import annotations
-
 import io
 import struct
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 That of FUNCTION DUMP has an opcode and the code of each library before the same footer.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 from collections.abc import Iterable

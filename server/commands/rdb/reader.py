@@ -1,7 +1,5 @@
 """Reads values in every encoding that Redis 3.0 to 8.10, Valkey and KeyDB write."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The module type in which RedisJSON and Valkey's JSON module save a document."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The values that RDB data holds, and the numbers of their encodings."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 from string import ascii_lowercase, ascii_uppercase, digits

@@ -1,7 +1,5 @@
 """Writes values in plain encodings, so that as many Redis versions as possible read them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import chain

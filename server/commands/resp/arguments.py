@@ -1,7 +1,5 @@
 """Argument parsing and error replies for command handlers written in Python."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from everwrite.server.commands.resp.resp import Error, Simple

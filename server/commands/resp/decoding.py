@@ -1,7 +1,5 @@
 """Decodes the replies to commands that the server runs for its own purposes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hiredis import Reader, ReplyError

@@ -3,8 +3,6 @@
 docs/internals/formats/scripts.md has the layout. Writes belong in an atomic group, under the store's lock.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The handlers of SCRIPT and FUNCTION."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from everwrite.server.commands.rdb import payloads

@@ -1,7 +1,5 @@
 """The shebang lines of scripts and function libraries."""
 
-from __future__ import annotations
-
 import re
 
 from everwrite.server.commands.resp.arguments import CommandError, shown

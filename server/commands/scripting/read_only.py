@@ -1,7 +1,5 @@
 """Tells from its text that a script cannot write, so that it needs no home. In doubt, it counts as writing."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 The handlers here also run inside transactions and scripts. `requests.pubsub` answers the other commands.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from everwrite.server.commands.handlers.rows import Row

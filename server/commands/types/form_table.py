@@ -1,7 +1,5 @@
 """The table of the types' forms. A type without one is named and left out by DUMP and by exports."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from everwrite.crdt.database_keys import database_prefix

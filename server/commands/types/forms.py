@@ -4,8 +4,6 @@
 DUMP, RESTORE, import, export, their verification, `assess` and the dashboard all go by these.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

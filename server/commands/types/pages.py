@@ -1,7 +1,5 @@
 """A page of a key's value, as the dashboard shows it. A `View` makes one, and the dashboard knows no type."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final

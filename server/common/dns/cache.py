@@ -1,7 +1,5 @@
 """The replies of a name server that are made once and given often."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,8 +1,6 @@
 """Which regions are near to an address, by where a file in MaxMind's format says that it is. Sans-I/O: the file is a
 function."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence

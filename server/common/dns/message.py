@@ -4,8 +4,6 @@ RFC 1035; RFC 6891 for EDNS, RFC 7871 for the subnets that resolvers name. dnsli
 times as long as a whole miss of the reply cache, and any client can cause misses.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from collections.abc import Sequence

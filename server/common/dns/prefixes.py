@@ -1,7 +1,5 @@
 """Which of many networks an address is in, looked up by the lengths of their prefixes."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Mapping
 

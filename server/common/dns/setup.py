@@ -1,7 +1,5 @@
 """A zone from the words that describe it, on the command line and in a node's configuration."""
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import re

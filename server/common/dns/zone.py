@@ -4,8 +4,6 @@ A client is sent to a region that isn't down, the nearest first as far as the zo
 are equally near by their weights.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Each operation stores these records in its own format. A node that leaves its ring is no longer waited for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from everwrite.server.common.placement.ring import Ring

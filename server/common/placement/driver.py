@@ -4,8 +4,6 @@ Every node has a driver, and one of them acts: it matters little which, as long 
 propose goes through the register, which chooses one. Sans-I/O; times are seconds of the caller's clock.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Collection, Mapping

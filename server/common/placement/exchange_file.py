@@ -3,8 +3,6 @@
 See docs/internals/formats/placement.md.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import chain

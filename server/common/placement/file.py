@@ -3,8 +3,6 @@
 Each is stored twice, because no peer can give a node its votes back (Alagappan et al., FAST 2018).
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Without lost links, roles are assigned by rendezvous hashing (Thaler and Ravisha
 increase hit rates*, IEEE/ACM Trans. Netw. 6(1), 1998): when a node goes, only its own roles move.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 from typing import NamedTuple

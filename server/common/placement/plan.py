@@ -5,8 +5,6 @@ ring, or None while it has to wait. Each step is allowed when no coordinator tha
 complete a request that misses, or is missed by, one of the new ring (see docs/internals/protocols/ring.md).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ and a hub counts only for regions that it reaches. So nobody has to agree on who
 order of the configuration that both ends of a way can use. Where there is none, changes go as in a mesh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache

@@ -11,8 +11,6 @@ Sans-I/O. Invariants: a promise and an acceptance are saved before anybody hears
 epoch after the one that it goes by, and only beside those who go by the very same document.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from typing import Annotated, Final, Protocol, Self

@@ -4,8 +4,6 @@ A leader of a group replicates to the same followers for all of its partitions, 
 region of one group. A node's group is recorded in its slot, and `ring.place` gives each group its partitions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 docs/internals/protocols/residency.md has the protocol.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache, reduce

@@ -9,8 +9,6 @@ Placement is weighted rendezvous hashing (Thaler and Ravishankar 1998; weights a
 among all data nodes or within each replica group (replica_groups.py).
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import math

@@ -3,8 +3,6 @@
 A spare has the role `api` in the ring, so it stores nothing and forwards commands. Its slot tells it from an API node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from itertools import count

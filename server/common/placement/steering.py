@@ -1,7 +1,5 @@
 """Which regions clients are sent to, and who is believed about them: the same for name servers and for anycast."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol

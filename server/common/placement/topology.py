@@ -15,8 +15,6 @@ origin that a third one needs. So there each node follows every other one itself
 receives, not what it has: see relays.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple
 

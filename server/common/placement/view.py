@@ -1,7 +1,5 @@
 """A ring, a plan and a change as JSON has them: what /v1/ring answers and takes, and `everwrite ring` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Annotated, Any, Protocol
 

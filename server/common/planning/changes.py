@@ -1,7 +1,5 @@
 """A change of the effective rules, whichever command asks for it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 

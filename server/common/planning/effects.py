@@ -1,7 +1,5 @@
 """What the difference between the old and the new rules of one range means for its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal, NamedTuple
 

@@ -3,8 +3,6 @@
 A change is refused only for the violations that it adds, so that a cluster can always leave a bad state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from everwrite.crdt.database_keys import (

@@ -1,7 +1,5 @@
 """Groups the rows of `GET /v1/ownership` by rule, for the command line and the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

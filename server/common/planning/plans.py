@@ -3,8 +3,6 @@
 `Draft.compare` finds the ranges that matter, the caller measures `Draft.wanted`, and `Draft.plan` judges the result.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What a change itself must satisfy: the regions that it names exist, and are in a state to take part."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from everwrite.server.common.placement.region_paths import Topology

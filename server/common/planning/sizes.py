@@ -1,7 +1,5 @@
 """The approximate sizes of key ranges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

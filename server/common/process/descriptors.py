@@ -1,7 +1,5 @@
 """The file descriptor budget of a node: clients get only what storage and peers do not need."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

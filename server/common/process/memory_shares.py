@@ -4,8 +4,6 @@ Each consumer keeps within its share by itself. The shares leave the rest to the
 work, all of which go in steps of a fixed size.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 __all__ = ["MEMTABLES_MAX", "MemoryShares", "memory_shares"]

@@ -1,7 +1,5 @@
 """Host name lookups that cannot use up the threads of other work."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The ports on which a node listens."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """systemd's notification protocol, sd_notify(3). Without `NOTIFY_SOCKET` it does nothing."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

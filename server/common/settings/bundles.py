@@ -6,8 +6,6 @@ Invariants (docs/reference/cluster-file.md):
   their bundles must list the same nodes. Every later node joins the ring instead.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import re

@@ -5,8 +5,6 @@ are what a node could start with; else the node goes on with those that it has, 
 already stay.
 """
 
-from __future__ import annotations
-
 import datetime
 import logging
 import ssl

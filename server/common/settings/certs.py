@@ -6,8 +6,6 @@ the cluster's authority (the context does) and that the peer is the one they exp
 compares). Host names aren't compared: a link may run through any proxy or tunnel, the identity stays.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import ipaddress

@@ -1,7 +1,5 @@
 """TLS contexts of the client ports, reloaded when their files change."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The cluster file: the regions, nodes and settings of a whole cluster (docs/reference/cluster-file.md)."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Mapping

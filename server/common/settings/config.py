@@ -7,8 +7,6 @@ gives a value wins: flag, environment, file, default.
 Reading configuration creates nothing and opens nothing but the files that it names.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import shlex

@@ -5,8 +5,6 @@ counts. `GLOBAL_QUORUM`: a majority of the regions, each as at `LOCAL_QUORUM` (g
 with the operations on a key one after the other (serial.py).
 """
 
-from __future__ import annotations
-
 import enum
 
 from everwrite.util.choices import parse_choice

@@ -4,8 +4,6 @@ A key's absence from a copy means that it was deleted only if the key is in `Cov
 stored keys, which stay comparable across changes of scope, since those move no key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property, lru_cache, reduce
 from operator import or_

@@ -1,7 +1,5 @@
 """The tables of a cluster file that describe the deployment, and not the nodes' own settings."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

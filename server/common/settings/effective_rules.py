@@ -4,8 +4,6 @@ Pure: a function of the settings, the membership and the ownership table. A key 
 its longest listed prefix and its instance, so ranges are disjoint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Files that are replaced while a node runs: how it notices."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final

@@ -20,8 +20,6 @@ What was chosen is written in the log, in a register of the node that learned it
 epoch counts. Who has no leader, or no majority, goes on with what it has.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping

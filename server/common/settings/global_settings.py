@@ -4,8 +4,6 @@ A path is a section, in most of them a name, which may have dots in it, and a se
 is set here wins over what a node's own configuration says of the same.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import math

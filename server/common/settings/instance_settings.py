@@ -4,8 +4,6 @@ Only moves change it, so that a rollback or an old file cannot undo a takeover. 
 has made by copying a database.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, database_prefix, instance_id

@@ -1,7 +1,5 @@
 """The twenty settings that most operators need. The help, `everwrite config` and the reference show them first."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["MAIN_CLUSTER_SETTINGS", "MAIN_NODE_SETTINGS", "rank"]

@@ -1,7 +1,5 @@
 """The cluster settings `maxmemory` and `maxmemory-policy`: of the cluster, and of single databases."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """What can be set: the structs that a configuration is made of, with what each field allows and means."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """The setting `ordering`: which keys have a home for their ordered commands."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Final, NamedTuple
 

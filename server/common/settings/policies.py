@@ -5,8 +5,6 @@ The latter is the same everywhere once it has come; until then it doesn't matter
 doesn't depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 

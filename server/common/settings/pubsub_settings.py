@@ -1,7 +1,5 @@
 """The flags of notify-keyspace-events, as the configuration and CONFIG SET take them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["normalize_keyspace_events"]

@@ -1,7 +1,5 @@
 """The settings `regions`, `standby` and `elsewhere` of buckets and databases."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final

@@ -6,8 +6,6 @@ settings are an order, which the region carries out by a compare-and-set on the 
 however old their settings are. Once the ring is beyond it the ring counts, and the leader records what it has become.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final

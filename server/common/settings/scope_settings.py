@@ -1,7 +1,5 @@
 """What the scopes of databases and buckets mean for stored keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

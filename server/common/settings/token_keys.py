@@ -5,8 +5,6 @@ place of one stands for tokens without a signature. The file is looked at every 
 what the node couldn't start with is left alone. Without a file tokens are unsigned.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path

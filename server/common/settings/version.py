@@ -1,7 +1,5 @@
 """Which release this is: told to peers, in INFO, among the metrics, and on the command line."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The node setting `witness`, and the cluster setting `replication.witness` that overrides it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Writes TOML: single lines, and a node's whole configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A trio listener yields one connection per turn of the event loop. When turns are
 health check would time out in the backlog behind them.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

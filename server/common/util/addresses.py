@@ -1,7 +1,5 @@
 """Names and addresses of nodes, as configuration, certificates and rings have them."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Cutting a sequence into batches of a limited size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 __all__ = ["batches_of"]

@@ -1,7 +1,5 @@
 """Sleeps for periodic work. A wake-up of an idle process costs more than most polls, so all of them share theirs."""
 
-from __future__ import annotations
-
 import math
 import time
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ A caller travels as the text `NODE ADDRESS NAME USER`. NODE, to which the client
 leaves that node, and USER is empty for the default user. requests/reactor/callers.pxd has the form of a batch's.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """When each of many things is due. No I/O, no clock."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Collection

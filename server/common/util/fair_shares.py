@@ -1,7 +1,5 @@
 """Sharing a bounded resource, so that the client that exhausts it pays for that, and the status names it."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator

@@ -3,8 +3,6 @@
 Redirects are never followed. Only webhooks use a proxy.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

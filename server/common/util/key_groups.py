@@ -1,7 +1,5 @@
 """Groups key names for reports. A name can be a secret, as a session's is, so its variable parts are masked."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import Counter, defaultdict

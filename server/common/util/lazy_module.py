@@ -1,7 +1,5 @@
 """Deferred imports of large libraries that only some nodes use."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starting a task in the nursery of another part of a node, which may be stopping."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVarTuple
 

@@ -1,7 +1,5 @@
 """Validation of URLs that may contain credentials. No error message quotes any part of the URL."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 __all__ = ["check_http_url"]

@@ -1,7 +1,5 @@
 """Stored JSON objects with a `version` field."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

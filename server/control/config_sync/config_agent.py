@@ -4,8 +4,6 @@ Takes wishes, has the region that leads carry them out, moves votes between node
 chosen, and has whatever goes by a setting do so. What it has chosen among the nodes, etcd_agent.py has etcd decide.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

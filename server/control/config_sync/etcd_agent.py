@@ -4,8 +4,6 @@ A node follows etcd by a watch, and is there for as long as it renews its lease.
 by the log, too, as without etcd, and each keeps the last version on its disk, whatever becomes of etcd.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress

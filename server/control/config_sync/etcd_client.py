@@ -3,8 +3,6 @@
 https://etcd.io/docs/v3.4/dev-guide/api_grpc_gateway/
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Awaitable, Callable

@@ -12,8 +12,6 @@ nothing, whatever it believes. What a node does about the leadership follows fro
 the same.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Applies the presets of a node's configuration to the cluster, each once, so that later changes stay."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The nodes that may vote on the cluster's configuration."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from everwrite.server.common.settings.global_config import Roll, voter

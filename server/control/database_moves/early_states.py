@@ -4,8 +4,6 @@ A write at GLOBAL_QUORUM or SERIAL reaches a majority of the regions as a state.
 owner that only waited for log positions would leave out a write that must survive the loss of a region.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

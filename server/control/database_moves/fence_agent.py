@@ -1,7 +1,5 @@
 """The I/O shell of fences: every node repairs its keys; the owner adopts, overrides and closes."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Holds the clients of a new node until it knows the cluster's scopes, which say where their keys are stored."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Moves of homes as long operations: lists, resumes and cancels those that have stopped writes and have no cut."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Final
 

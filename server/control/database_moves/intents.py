@@ -1,7 +1,5 @@
 """The order behind a paused instance, so that its move can go on without its coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Lists, deletes and measures stored keys. Each partition's keys are read at one of its replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import takewhile

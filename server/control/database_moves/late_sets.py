@@ -1,7 +1,5 @@
 """The sets of late writes that an operator can list and discard, as system entries that replicate to every node."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

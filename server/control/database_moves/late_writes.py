@@ -1,7 +1,5 @@
 """Hands the late writes that a node holds to their keys' owner. Its log and its keys are the durable list of them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final

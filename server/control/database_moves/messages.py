@@ -1,7 +1,5 @@
 """The requests of the kind INSTANCES, and their answers. Tag 6 is reserved."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

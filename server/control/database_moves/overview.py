@@ -1,7 +1,5 @@
 """The ownership table as operators see it: one row for each database, bucket and regional instance."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Changes of scope as long operations. The system entry `scope-change` has the request, so that it survives a crash."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Takes an operator's orders about instances to a node that can carry them out."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Sequence

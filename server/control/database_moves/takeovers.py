@@ -1,7 +1,5 @@
 """Takeovers and hand-backs as long operations: lists, resumes and cancels the moves of paused instances."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final

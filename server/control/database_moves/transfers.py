@@ -4,8 +4,6 @@ The configuration pauses the instance, so a majority of the regions decides betw
 is that of a home; docs/internals/protocols/moves.md has the protocol.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress

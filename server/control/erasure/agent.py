@@ -1,7 +1,5 @@
 """Takes one node through the stages of each erasure. No node leads: each reads the others' marks in the log."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator

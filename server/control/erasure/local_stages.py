@@ -4,8 +4,6 @@ The marks in the log cannot say that. A directory that returns from an earlier c
 without having done the work.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Starts erasures, and reports their progress from the marks in the local store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from secrets import token_hex

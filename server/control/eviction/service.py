@@ -1,7 +1,5 @@
 """Eviction on one node: applies the settings to the native evictor, and has it work between commands."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 

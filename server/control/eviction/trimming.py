@@ -1,7 +1,5 @@
 """Which region evicts an excess that no single write has caused; see evictor.pxd. Sans-I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final

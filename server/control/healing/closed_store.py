@@ -1,7 +1,5 @@
 """Repairs the store of a node that damage has stopped, or keeps from starting."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

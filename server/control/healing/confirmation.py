@@ -1,7 +1,5 @@
 """Asks the peers of a node that is opening its store what they have of that store, which shows if it is current."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

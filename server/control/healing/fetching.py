@@ -1,7 +1,5 @@
 """Runs a table repair under trio: its steps in worker threads, and its connections to other replicas."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Generator, Sequence

@@ -1,7 +1,5 @@
 """Repairs the tables of a running node as soon as any read of them fails."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Has a region override the writes that it has lost and other regions still have: the shell of remote_losses.py."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What `everwrite repair` starts: first the node's own files are healed, then its data is compared with its peers'."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

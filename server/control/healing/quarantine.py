@@ -3,8 +3,6 @@
 Nothing is deleted, except for old log that was retained for absent peers, as far as the new store needs its space.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack, suppress
 from itertools import pairwise

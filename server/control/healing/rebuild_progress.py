@@ -1,7 +1,5 @@
 """Decides when the store that replaces a damaged one may serve clients. Sans-I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from everwrite.api.database import Database

@@ -1,7 +1,5 @@
 """Reads all of a node's files at a bounded rate, so that damage is repaired while the other copies are still good."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

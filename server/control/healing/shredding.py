@@ -1,7 +1,5 @@
 """Removes the bytes of dropped keys from the files of a running node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -3,8 +3,6 @@
 Two commands may briefly run a schedule at once, as may both sides of a partition. That only costs an extra backup.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ Compaction notes such updates in memory, by key hash. One system entry keeps wha
 restarts, and shares it with the nodes that have not compacted those keys themselves.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Unfinished operations of all kinds, as operators list and cancel them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

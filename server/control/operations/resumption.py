@@ -1,7 +1,5 @@
 """Resumes the operations that one node coordinates, after that node has crashed."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
 from typing import Final, NamedTuple
 

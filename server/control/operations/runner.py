@@ -1,7 +1,5 @@
 """The loop and interface of every long operation. Its state is stored, so a restarted node takes the next step."""
 
-from __future__ import annotations
-
 import logging
 import math
 from abc import ABC, abstractmethod

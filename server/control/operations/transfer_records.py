@@ -1,7 +1,5 @@
 """The system entries of imports, exports and restores; docs/internals/formats/transfers.md has their format."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 

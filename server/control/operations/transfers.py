@@ -4,8 +4,6 @@ A tool attaches each of its connections to its run. Once another run has the cla
 node closes those connections and refuses to attach new ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple

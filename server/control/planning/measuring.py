@@ -1,7 +1,5 @@
 """Collects the sizes that a plan needs from the regions that store the keys."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The gate that every change of the effective rules passes; see docs/reference/configuration.md."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """CONFIG SET of the limits, which evicts as in Redis: it has no `--force`, and applications send it when they start."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import suppress

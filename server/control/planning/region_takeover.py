@@ -4,8 +4,6 @@ Each step is an existing operation. Plans are derived from the current state, so
 do, and repeating an interrupted command finishes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial

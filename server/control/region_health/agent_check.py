@@ -4,8 +4,6 @@ HAProxy connects now and then, and reads one line: `up ready 100%`, `up drain` o
 stays until it is told otherwise, so that each line says everything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 

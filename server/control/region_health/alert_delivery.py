@@ -1,7 +1,5 @@
 """Alert delivery, by the operator's command or webhook."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shlex

@@ -5,8 +5,6 @@ differ, the nodes take turns in a fixed order until one has delivered the alert.
 node that should send it, and any node can resolve an alert that another has fired.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping

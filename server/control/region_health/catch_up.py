@@ -7,8 +7,6 @@ the same: then this node compares what it holds with theirs, which brings it wha
 Vectors say what a node should hold, digests what it does: one whose region was down compares these, too (`Agreement`).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -6,8 +6,6 @@ however long that takes: no call waits for it. The node that sees to it asks the
 asks, as after a crash, hands over by itself.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

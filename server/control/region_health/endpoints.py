@@ -1,7 +1,5 @@
 """Where clients reach the nodes of all regions: what a node tells of itself, and what INFO shows of all of them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ That is an entry of the log, so that all regions hear of it, nodes know it after
 learns it when it is back. It holds until somebody restores the region.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -7,8 +7,6 @@ register `disk/REGION/NODE`.
 A nearly full disk also retains little log, so the disk budget slows local writers for a replica that falls behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ others find it down, so that one broken link condemns nobody; and each node come
 to be asked while a region is dying. Of its own region it goes by what the nodes there tell. `TABLE` says what follows.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import deque

@@ -4,8 +4,6 @@ Looks at this node's own disk, replicas and links, tells others and hears them, 
 longer what it was.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """What a running node has to say of its own health, apart from its disk's."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 

@@ -10,8 +10,6 @@ not wait for further regions that it has never reached. A region that fails duri
 bootstrapped node can replace it as the source.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -6,8 +6,6 @@ doesn't count, for it may be from a process that still runs where the node was b
 it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

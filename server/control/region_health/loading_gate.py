@@ -1,7 +1,5 @@
 """Keeps commands off a store that is bootstrapping: it would report existing keys as missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ Such a node reads answers late. In a large cluster, the polls and repairs that f
 overload. See Dadgar, Phillips and Currey, *Lifeguard: Local Health Awareness for More Accurate Failure Detection*.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["LocalHealth"]

@@ -1,8 +1,6 @@
 """Declaring regions failed by hand, restoring them, and saying beforehand what that does: the shell of
 failed_regions.py and plan.py."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What draining a region, declaring it failed and restoring it would do, and what would prevent it. Pure."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ when its findings change, and while it finds a region down: it watches everybody
 whose reports are overdue is named as a *suspect* to everybody, who then counts its silence from the same time.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Iterable, Mapping, Sequence

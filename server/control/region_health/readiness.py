@@ -3,8 +3,6 @@
 `/readyz`, `/v1/status`, the HAProxy agent check and the anycast announcer all use this one list of reasons.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Set
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ each round targets the current ends of their logs, and a short round proves that
 The result holds until the node loses its connections to a quorum, so load alone never makes a node unready.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Set
 from typing import Final

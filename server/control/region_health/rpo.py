@@ -5,8 +5,6 @@ comes of its updates while nobody hears it comes from others, so it had left it.
 was written before its end, hadn't.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ Does nothing, and looks at nothing, while all regions are well. What is known is
 folder, so that a restart forgets none of it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping

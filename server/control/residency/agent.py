@@ -1,7 +1,5 @@
 """Takes one node through the phases of a residency plan. No node leads: each reads the others' progress in the log."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,7 +1,5 @@
 """A new node adds itself to its region's ring (the setting `auto_join`)."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

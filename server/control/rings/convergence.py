@@ -11,8 +11,6 @@ node of the cluster does this at intervals by itself; as a comparison of the reg
 While a region is away the others are compared all the same, but nothing is proven.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import defaultdict

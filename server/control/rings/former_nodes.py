@@ -1,7 +1,5 @@
 """The system entry `ring-change/REGION`: the nodes from before a ring change, which the ring document does not keep."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Pins databases and buckets while the cluster runs: the shell of `protocol/ring/online_pins.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final, Protocol
 

@@ -1,7 +1,5 @@
 """Submit a ring change and wait for the region to decide on it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any, Final

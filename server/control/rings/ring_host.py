@@ -1,7 +1,5 @@
 """A node's ring, repairs and regions, as HTTP looks at them and asks for something."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any

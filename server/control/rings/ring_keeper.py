@@ -3,8 +3,6 @@
 The steps of a change are proposed by the ring's own driver, which waits for quorums instead of all nodes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Final

@@ -6,8 +6,6 @@ here when all of them have ended and started again. Name servers go by the same 
 (placement/steering.py).
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """The file that says where addresses are, in MaxMind's format: opened, and opened anew when there is another one."""
 
-from __future__ import annotations
-
 import logging
 from importlib.util import find_spec
 from itertools import islice

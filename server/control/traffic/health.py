@@ -1,7 +1,5 @@
 """How a name server knows which regions are there: it hears what sources say, and goes by what most of them say."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final

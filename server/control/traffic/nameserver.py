@@ -1,7 +1,5 @@
 """A name server that sends clients to regions that are there: the shell of dns/zone.py."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

@@ -1,7 +1,5 @@
 """The name server that a node is, if it is told to be one: it answers as `everwrite dns` does, by its own view."""
 
-from __future__ import annotations
-
 import trio
 
 from everwrite.server.common.dns.setup import default_server_addresses, zone_of

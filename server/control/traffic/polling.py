@@ -1,7 +1,5 @@
 """Polling the HTTP status routes of nodes, for name servers and anycast."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import trio

@@ -3,8 +3,6 @@
 https://doc.powerdns.com/authoritative/backends/remote.html describes the protocol.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import json

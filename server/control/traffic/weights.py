@@ -1,7 +1,5 @@
 """How a name server comes by the weights of regions: from the configuration of all regions, or else from its zone."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final

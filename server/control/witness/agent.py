@@ -1,7 +1,5 @@
 """Connects a data node to the witness that its settings name, and polls it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """A data node's poll of the witness, its reply, and the node's report on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """What the client ports of a witness answer: an error that names the cause, and a liveness probe."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

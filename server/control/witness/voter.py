@@ -8,8 +8,6 @@ Invariants:
 - Its votes have no log positions, so it adds nothing to a cut.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A state that has left a node cannot be rolled back, since it merges into the rec
 uncommitted writes in each state that it encodes, and a message waits for all that were recorded while it was built.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

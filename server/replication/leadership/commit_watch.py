@@ -3,8 +3,6 @@
 Every node can measure it: a leader's lease requests name its last write, and it announces its commit positions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

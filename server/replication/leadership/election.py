@@ -4,8 +4,6 @@ All nodes derive the same order of candidates for each replica set, by fitness a
 one after the other in that order, so that votes rarely split. This affects only liveness: safety rests on the grants.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

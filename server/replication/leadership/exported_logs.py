@@ -4,8 +4,6 @@ Only committed writes leave a region. If all replicas were rolled back to snapsh
 holder of some, and a seal at the replicas' own positions would void them. So the seal waits until they are back.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The ranking of a region's nodes for its roles: leaders, gateways, and the turns in a home's election."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Mapping

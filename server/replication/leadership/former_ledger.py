@@ -5,8 +5,6 @@ until the region's ledger says what became of them. It does not adopt their tenu
 whole, sealing those would void the later writes that other regions have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from everwrite.api.database import Database

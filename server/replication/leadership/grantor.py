@@ -6,8 +6,6 @@ the holder has released it. Any two majorities share a grantor, so no two nodes 
 Promises are kept only in memory. `Leases` therefore puts the grants of a restarted node on probation.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 __all__ = ["Grantor"]

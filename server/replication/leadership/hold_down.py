@@ -1,7 +1,5 @@
 """The hold-down timer, which keeps a node from a role for a while after it has failed in it."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -8,8 +8,6 @@ A *tenure* is a period in which no other node can have led a partition. It outla
 of the grantors have promised the partition to no other node in between.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import lru_cache

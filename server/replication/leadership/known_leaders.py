@@ -4,8 +4,6 @@ It only routes requests and delays elections. A wrong entry costs time, never sa
 partition refuses its commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A node's view of its region's leaders, for operators and clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -15,8 +15,6 @@ while its lease was valid. Ledgers merge in any order, by taking the higher valu
 docs/internals/protocols/tenures.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple

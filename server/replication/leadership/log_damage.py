@@ -5,8 +5,6 @@ or committed states, which come from a replay of that log. The node breaks this 
 continues without it.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -20,8 +20,6 @@ that candidate seals this tenure as after a crash.
 Thread safety: none; the replication machine drives it.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -5,8 +5,6 @@ from the replicas, and compares their timestamps with the cut: a command is comm
 void and can run again, or its outcome stays unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 

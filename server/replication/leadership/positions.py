@@ -4,8 +4,6 @@ A replica can hold writes ahead of its log, because key states also arrive in qu
 positions are stored, since the applied vector does not show them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

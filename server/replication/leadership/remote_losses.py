@@ -4,8 +4,6 @@ Only committed writes leave a region, so such a write was acknowledged and then 
 back its key's state until that region has overridden it. docs/internals/protocols/tenures.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A set of partitions is a bit mask, so one integer operation covers all partitions.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

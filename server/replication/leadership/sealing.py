@@ -4,8 +4,6 @@ This is one round of Paxos, with the new tenure's start as the ballot. The lease
 acceptance counts only while the lease is valid, so it precedes every report to a later leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from everwrite.server.common.placement.ring import quorum_of

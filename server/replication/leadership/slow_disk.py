@@ -3,8 +3,6 @@
 A leader's fsync is part of every write, whereas a quorum can do without one slow follower.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

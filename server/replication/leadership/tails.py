@@ -4,8 +4,6 @@ No node relays a dead leader's log in a sharded region. If another replica was s
 the last writes below the cut, so a new leader's quorum reads have to include a replica that has them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

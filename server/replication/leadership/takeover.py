@@ -8,8 +8,6 @@ partition then passes through three states:
     caught up       it serves from the leader's store alone
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 

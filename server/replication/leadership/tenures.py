@@ -8,8 +8,6 @@ It also computes this node's commit positions as a leader. Those are sent and st
 `save_commits`.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import struct

@@ -9,8 +9,6 @@ Each is journaled under one of three rules:
 docs/internals/protocols/tenures.md has the conditions.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Final

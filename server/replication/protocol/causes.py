@@ -1,7 +1,5 @@
 """Which error ends a connection, the short cause by which both sides count it, and which causes refuse a peer."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@ majority of its nodes that were heard recently.
 Invariant: a node with peers follows a step only when more regions confirm it than contradict it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -8,8 +8,6 @@ Invariants:
 - Every connected peer runs a release that supports this node's version.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from typing import Final

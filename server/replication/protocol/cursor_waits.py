@@ -1,7 +1,5 @@
 """WAIT: how far other regions have acknowledged this node's log, and the clients that wait for them. Sans-I/O."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping

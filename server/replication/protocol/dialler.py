@@ -1,7 +1,5 @@
 """Whom a node dials, and when: one dial at a time a peer, again after a back-off. Sans-I/O."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Final

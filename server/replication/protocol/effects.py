@@ -5,8 +5,6 @@ methods takes `now` and returns a list of these. A shell (transport.py with pump
 tests) performs them in order.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

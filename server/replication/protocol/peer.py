@@ -1,7 +1,5 @@
 """What this node knows of one peer, over all connections with it."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

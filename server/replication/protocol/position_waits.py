@@ -4,8 +4,6 @@ A position is a timestamp per key of a vector: per origin for what this node has
 moves), per number of regions for what others have acknowledged (WAIT).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterator, Mapping
 from heapq import heapify, heappop, heappush

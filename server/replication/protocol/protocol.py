@@ -7,8 +7,6 @@ for a message that the peer should not have sent, `LocalProtocolError` for a ste
 should not have taken.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 

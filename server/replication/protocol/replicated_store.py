@@ -1,7 +1,5 @@
 """Checks of whether a store has lost acknowledged writes in a crash or a rollback."""
 
-from __future__ import annotations
-
 import msgspec
 
 from everwrite.api.database import Database

@@ -6,8 +6,6 @@ id>` holds the durable applied vector. Stability is computed from these reports 
 taken outside of the stream could overtake the changes that it covers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ Invariants:
 - No link moves a peer's position past an update that the peer stores and this node may lack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar

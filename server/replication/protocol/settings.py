@@ -1,7 +1,5 @@
 """The figures that govern replication, apart from who the peers are."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 __all__ = ["ReplicationSettings"]

@@ -1,7 +1,5 @@
 """The log positions that garbage collection has found on every data node of this store's region. Sans-I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from types import MappingProxyType

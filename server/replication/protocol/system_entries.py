@@ -1,7 +1,5 @@
 """What replication keeps in the system registers of a store, as msgpack."""
 
-from __future__ import annotations
-
 import msgspec
 
 __all__ = ["Expelled", "FilledEntry", "OriginEntry", "ReportEntry", "RunEntry", "filled_name"]

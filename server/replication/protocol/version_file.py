@@ -1,7 +1,5 @@
 """The stored form of the cluster version: the node's file `features` (docs/internals/formats/ring.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ Whatever a request has to find here was written somewhere, and its log is on the
 store may have applied more, and wakes only those whose positions are reached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

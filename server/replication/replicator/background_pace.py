@@ -4,8 +4,6 @@ Every node of a region has to apply another region's backlog. So heartbeats carr
 node to the sender, which yields to those requests as to its own.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence

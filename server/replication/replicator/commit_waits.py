@@ -1,7 +1,5 @@
 """Waiting until ordered writes are committed, for tasks: the shell of leadership/commit_gate.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import trio

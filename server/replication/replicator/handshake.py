@@ -1,7 +1,5 @@
 """The handshake of a peer connection, from its certificate to the start of the log stream. Sans-I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

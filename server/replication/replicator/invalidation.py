@@ -12,8 +12,6 @@ Invariant: what a cache was told of is without a gap from the `Changed` that was
 connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The upkeep of established peer links: heartbeats, timeouts, and the origins that each link carries. Sans-I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

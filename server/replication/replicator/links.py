@@ -1,7 +1,5 @@
 """The lifetime of peer connections: dials, refusals, goodbyes and the errors of each peer. Sans-I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ That is so during a resync, whose states arrive key by key, and afterwards until
 meanwhile. It is also so after a pull, or a waiver of the `StateGate`, until the log reaches the states' transactions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final

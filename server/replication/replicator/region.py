@@ -4,8 +4,6 @@ Sans-I/O; the replication machine drives it. The replicas are this node and, of 
 with its region; once the region has a ring, the ring's data nodes.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping

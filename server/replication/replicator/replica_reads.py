@@ -10,8 +10,6 @@ Only so many questions to the same replicas are under way at a time. What they a
 over, within its deadline, and goes to them together, as one question.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Collection, Iterable

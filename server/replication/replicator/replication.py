@@ -12,8 +12,6 @@ frequent and concern no part that is `steady`: `DataPath` handles them natively,
 While no part changes, most of these timers only exchange heartbeats and renew leases; see `Idleness`.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -4,8 +4,6 @@ A node that sends states outside the log adds their `Store.transaction_positions
 has applied these positions, and requests backfills if they do not arrive.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ then brings their receivers within reach of the log, and they end.
 docs/internals/protocols/state-records.md has the protocol.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """When the replication machine has something to do though nothing happens. No I/O, no clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

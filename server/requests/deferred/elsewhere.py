@@ -1,7 +1,5 @@
 """Forwards commands on keys that this region may not store. Only the reply comes back, and nothing is stored here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

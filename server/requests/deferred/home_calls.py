@@ -1,7 +1,5 @@
 """Sends a deferred write to its home: one of a session that has had to wait, or at a level across regions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

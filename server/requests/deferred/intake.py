@@ -4,8 +4,6 @@ A part that waits for nothing runs on a virtual connection like a client's comma
 same forward queue as a call (`Remote.route`), and `Stages` runs it at the node that the reactor has chosen.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

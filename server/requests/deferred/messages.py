@@ -1,7 +1,5 @@
 """The payloads of the request kind `SESSION`. Keys have their stored form."""
 
-from __future__ import annotations
-
 import msgspec
 
 from everwrite.errors import EverwriteError

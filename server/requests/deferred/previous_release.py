@@ -3,8 +3,6 @@
 The key's leader sends one command at a time, with a `Command.question`, and shows the states of the answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Splitting a command whose keys run in several places, by the column `split` of its row. Each part is atomic."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 
 from everwrite.server.commands.handlers.command_table import key_positions, row_of

@@ -1,7 +1,5 @@
 """What a deferred command waits for at the node that runs it: its home, its session, a staleness bound, its level."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Undeclared keys are found by trial runs, which are rolled back. The waits are then repeated with them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final

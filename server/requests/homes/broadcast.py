@@ -1,7 +1,5 @@
 """Requests to every node of a region. A node has links to only some nodes of another region, so one of them relays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 

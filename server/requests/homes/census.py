@@ -1,7 +1,5 @@
 """Estimates the sizes of key ranges in one store, in a time that does not grow with it."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Final

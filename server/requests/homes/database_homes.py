@@ -4,8 +4,6 @@ The home of a database is that of its stored prefix, so a change of either setti
 The move runs before the change is decided, and refuses the change if it fails. Later moves override the settings.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.database_keys import database_of

@@ -1,7 +1,5 @@
 """Ends a stand-in's writes before a drained region, or its next stand-in, begins; docs/internals/protocols/moves.md."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Final

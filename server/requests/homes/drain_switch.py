@@ -1,7 +1,5 @@
 """Switches a region's writes to a stand-in, and back."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Enforces the open fences on a node's store, and says what the node may not do until its keys are repaired."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import trio

@@ -1,7 +1,5 @@
 """Keeps quorums and sessions away from a generation of a database that a move has replaced."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import trio

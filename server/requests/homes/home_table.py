@@ -7,8 +7,6 @@ Order rows (order_table.py) give a home only to the ordered commands of their ke
 Each node stores the moves that it was told in its own system entries, so that they survive a restart and replicate.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 forwarding/ routes writes by it. mover.py and drain_switch.py change it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final

@@ -8,8 +8,6 @@ Invariant: every lease is granted by a voter that any later election needs, and 
 Reports are not stored: a voter that was down has missed the later ones, so a stored report proves nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Automatic failover of homes on one node: the I/O shell of lease_holder.py and lease_grantor.py."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress

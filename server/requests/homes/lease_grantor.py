@@ -9,8 +9,6 @@ Invariants:
   except an acknowledged move that began after the start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -6,8 +6,6 @@ majority of the move's `voters`: a poll, which changes nothing; a candidacy, whi
 Invariant: a lease counts from the sending of its request, and ends before any voter's promise does.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping

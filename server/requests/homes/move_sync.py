@@ -8,8 +8,6 @@ Regional instances do not depend on other regions being up. They resume without 
 not answered have proved unreachable, and at the latest after START_SECONDS.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final

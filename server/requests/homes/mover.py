@@ -1,7 +1,5 @@
 """Moves the home of a bucket or database on an operator's request; moves.py has the steps."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING

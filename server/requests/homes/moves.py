@@ -8,8 +8,6 @@ Invariants:
 - A fence is inherited until it is closed, also by a move to its own region.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Mapping
 from typing import Final

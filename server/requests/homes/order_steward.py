@@ -4,8 +4,6 @@ The first living data node of each region acts. Regions that compete for a row w
 moves, which is safe because each reaches all regions that have ever run.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final

@@ -6,8 +6,6 @@ all keys that no other row does. Order rows have leases and elections, but no fe
 Invariant: a key's ordered commands run only in the region of its row, and wait while that region may not store the key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple

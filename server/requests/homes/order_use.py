@@ -1,7 +1,5 @@
 """Who uses the home of ordered commands: the counts of each node, and where they say that a home should be."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from typing import Final

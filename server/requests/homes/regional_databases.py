@@ -10,8 +10,6 @@ Data of release 0.3 can have several generations of a database, because its fail
 A node that shows the replaced one selects the copy once it is whole here, and wherever reads are forwarded to.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

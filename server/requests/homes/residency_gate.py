@@ -1,7 +1,5 @@
 """Decides which requests this region refuses or forwards because of residency rules."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final

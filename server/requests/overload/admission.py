@@ -21,8 +21,6 @@ Invariants: `running` and `aside` are together the requests that were begun and 
 at the limit, or above it.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import Counter, deque

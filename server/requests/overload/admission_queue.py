@@ -4,8 +4,6 @@
 does nothing. What other nodes ask doesn't come through here: one request waiting for another could last for ever.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """CLIENT TRACKING at the leader: reports the keys that change in its store, whichever region wrote them."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from hashlib import blake2b, sha1

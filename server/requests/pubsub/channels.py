@@ -1,7 +1,5 @@
 """The subscriptions of this node's clients: SUBSCRIBE and its relatives, and delivery to the subscribers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial

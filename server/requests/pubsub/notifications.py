@@ -1,7 +1,5 @@
 """Keyspace notifications: Redis's events for a command, derived from its row and from what it did to its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from typing import Final

@@ -1,7 +1,5 @@
 """Out-of-band messages to clients: batched per tick, and bounded by client-output-buffer-limit."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable

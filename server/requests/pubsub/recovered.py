@@ -3,8 +3,6 @@
 The leader may have sent them already, or may still do so after a pause. Each node delivers the copy that comes first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps the names of restricted keys out of the notifications and subscriptions that go to another region."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -12,8 +12,6 @@ Invariants:
   a quarter more takes a few messages of each channel, so that a flood loses only its own. The rest is dropped.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Pub/sub on one node: connects the frontend's clients and events with the other nodes."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import OrderedDict

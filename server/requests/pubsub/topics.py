@@ -1,7 +1,5 @@
 """The kinds of subscriptions and messages, and subscriber counts. The numbers are part of the peer protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -10,8 +10,6 @@ Only the leader learns which undeclared keys a script reads. It reports them ahe
 entered for every client of this node that has run that script.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The reactor coordinates every command natively. This module tells it the ring, t
 the leaders, and answers Python's questions about placement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial

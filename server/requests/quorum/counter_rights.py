@@ -10,8 +10,6 @@ A *quota* is a bounded counter with a deadline, of which each node that holds th
 takes from it. So regions needn't agree on who makes it, and the shares of all add up to the limit.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final

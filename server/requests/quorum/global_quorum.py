@@ -26,8 +26,6 @@ has recorded that read, and one that was asked before denies it, so that the rea
 Reads at other levels, SERIAL included, and commands that write what they have read may see the first attempt.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Passes the region's leaders from the lease machine to the native request path."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 

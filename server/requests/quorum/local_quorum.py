@@ -1,7 +1,5 @@
 """What Python needs of this region's quorums and leaders, obtained by commands on the reactor's request path."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

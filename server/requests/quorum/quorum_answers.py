@@ -1,7 +1,5 @@
 """Lets the commands go on whose quorum reads have been answered."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import trio

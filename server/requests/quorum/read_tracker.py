@@ -10,8 +10,6 @@ suspended, so the tracker also keeps the newest timestamp that it has dropped. B
 answer: the write was seen, and the read is denied.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Final

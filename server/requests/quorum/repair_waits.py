@@ -1,7 +1,5 @@
 """Waits for the repair of a damaged table, on the request paths outside the reactor."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Answers the forwarded commands whose leader has failed: with the recorded reply, or by running them again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 

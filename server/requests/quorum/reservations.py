@@ -13,8 +13,6 @@ Sans-I/O, and in memory alone: a replica that may have forgotten reservations (i
 takes part in none that could overlap with these, and takes all keys that weren't written since for open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 

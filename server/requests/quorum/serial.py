@@ -7,8 +7,6 @@ those of one region let that one do it: rivals cost each other rounds, and what 
 What is written is a write like any other, which the log brings everywhere as well, and which every level shows.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import random

@@ -4,8 +4,6 @@ Single-key Paxos, as CASPaxos has it (Rystsov 2018), over the reservations of `r
 key's replicas in all regions; a majority is one of the regions, each with a majority of the replicas there.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Joins key states of another region ahead of its log, so that this region's quorum reads find them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Waiting for writes that a message names by log position, without their keys' states."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The trio side of the frontend: wait until its sockets are ready, tick, let others run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Redis error replies as exceptions, and the reverse."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from everwrite.client.replies import error_of

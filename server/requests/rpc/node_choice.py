@@ -13,8 +13,6 @@ node, too, would only send it once more over the same link.
 Sans-I/O. Nodes are named `region/node`, times are seconds.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ These parts do not know the frontend, so they are built before it. Answers retur
 `QuorumAnswers` and `Remote`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The calls to other nodes that await an answer: their pieces, deadlines and response times."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The reactor's quorum reads that are under way at other replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

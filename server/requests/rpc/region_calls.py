@@ -4,8 +4,6 @@ The shell below GLOBAL_QUORUM and SERIAL: which node of a region is asked, when 
 answered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol

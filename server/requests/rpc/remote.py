@@ -4,8 +4,6 @@ The tick's batches take command_links.pyx. What Python asks another node for by 
 an HTTP request) is a *call*. Numbers of calls lie above those of the tick's batches.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

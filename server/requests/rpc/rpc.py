@@ -3,8 +3,6 @@
 A strategy is a sans-I/O state machine for one request. `Remote` carries the individual calls.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ It is no replication link. The witness is in no ring and no peer table, so nothi
 data knows of it. Only the owners of a `WitnessLink` can send it anything: they are the voters.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Awaitable, Callable

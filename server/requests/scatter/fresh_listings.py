@@ -8,8 +8,6 @@ While a resync may show part of a transaction, another region lists, once it has
 reply is PARTIAL, and the listing is tried again for as long as its client waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ Writes that run meanwhile may have reached only some replicas, so the quotient i
 counted in the same way if its nodes store nothing else, as those of a replica group do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 

@@ -1,7 +1,5 @@
 """Pages of a region's keys in byte order. A page goes on behind a key, so it needs no cursor at any node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ a failover. Any other node answers DBSIZE from the key counts of all nodes. If t
 each partition is listed at its leader, or at ONE at any replica. Such a scan goes from node to node.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Collection, Iterable

@@ -4,8 +4,6 @@ A read names its keys, and the leader fetches those from a majority. A listing n
 majority which keys have updates beyond its own positions, and reads them. Once per tenure is enough.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ A majority of the region holds those writes, and the survivors pass them on. So 
 acknowledge the former leader's log as far as the survivors have it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Final
 

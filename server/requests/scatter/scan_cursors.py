@@ -4,8 +4,6 @@ A cursor is a number for state at the node that issued it. Each node counts from
 something at one node at most. A node that does not know a cursor asks all others, and continues the scan itself.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Annotated, Final

@@ -4,8 +4,6 @@ A sweep does what a client would do: it scans the database and deletes each page
 leader, quorum and home region, other commands run between the steps, and a flush holds one page in memory.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial

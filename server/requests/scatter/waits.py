@@ -1,7 +1,5 @@
 """WAIT and WAITAOF for a client whose writes have run at other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -6,8 +6,6 @@ A node with subscribers holds them until reads in its own region find these writ
 Invariant: a node delivers each region's messages in the order of their arrival.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import groupby

@@ -7,8 +7,6 @@ session reads its own writes, never goes back behind what it has read, and its w
 The reactor runs the commands whose token it has reached (routing/sessions.pxd). The others wait here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 

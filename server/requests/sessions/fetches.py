@@ -4,8 +4,6 @@ This node first asks the writer, and the nodes that are known to have its log th
 growing intervals, since those may lag too. Reads that wait for the same writes share one fetch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ is far behind they would only hold it up. So the number of those that wait for t
 time that they wait.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, insort
 from collections import defaultdict

@@ -7,8 +7,6 @@ tick wait together, as for a quorum read. A listing names no keys, so it needs t
 Every node polls the other region for that token, so a new leader covers what its predecessor has shown.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress

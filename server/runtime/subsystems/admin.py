@@ -1,7 +1,5 @@
 """Assembly of the administrative commands that need the node's region."""
 
-from __future__ import annotations
-
 from everwrite.crdt.database_keys import is_regional_id
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import regional_prefixes

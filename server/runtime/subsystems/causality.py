@@ -1,7 +1,5 @@
 """What keeps clients from seeing another region's keys and messages ahead of its log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from everwrite.server.replication.protocol.effects import PubSubReceived

@@ -1,7 +1,5 @@
 """How many clients a node admits, given what its other services need."""
 
-from __future__ import annotations
-
 from everwrite.server.common.process.descriptors import ClientBudget, client_budget, raise_descriptor_limit
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.control.region_health.agent_check import ASKERS_MAX

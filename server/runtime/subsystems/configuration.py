@@ -1,7 +1,5 @@
 """The agent of the cluster-wide configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

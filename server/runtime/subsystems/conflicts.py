@@ -1,7 +1,5 @@
 """Conflict handling: the policies of buckets, their resolvers and the journal."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """The store, its clock and the replicator, on which every other subsystem builds."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 

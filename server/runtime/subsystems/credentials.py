@@ -1,7 +1,5 @@
 """The secrets that a node reloads while it runs: peer certificates and the keys of session tokens."""
 
-from __future__ import annotations
-
 from everwrite.server.common.settings.cert_rotation import Rotation
 from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.runtime.subsystems.core import Core

@@ -1,7 +1,5 @@
 """Assembly of the path of deferred commands, which draws on most other subsystems."""
 
-from __future__ import annotations
-
 from everwrite.server.replication.protocol.peer import called
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.home_calls import HomeCalls

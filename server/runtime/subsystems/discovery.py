@@ -1,7 +1,5 @@
 """The commands by which stock clients find a node: Sentinel, Redis Cluster, health checks and maintenance notices."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

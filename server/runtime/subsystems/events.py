@@ -1,7 +1,5 @@
 """Delivery of log growth and of the replicator's effects to their consumers, among them the change feed."""
 
-from __future__ import annotations
-
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.messaging import Messaging

@@ -1,7 +1,5 @@
 """Health, readiness and failover of a node and its region."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The view that subsystems have of the node that contains them."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 __all__ = ["Lifecycle"]

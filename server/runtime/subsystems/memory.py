@@ -1,7 +1,5 @@
 """Limits on live data, which follow the cluster settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Traffic between nodes that concerns clients: pub/sub, script kills, and the arrival of changes."""
 
-from __future__ import annotations
-
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.peering import Peering

@@ -1,7 +1,5 @@
 """What a node knows of the logs of other nodes: their watermarks, and the keys that it has missed."""
 
-from __future__ import annotations
-
 from everwrite.server.requests.scatter.missed_keys import MissedKeys
 from everwrite.server.requests.scatter.orphan_waits import OrphanWaits
 from everwrite.server.requests.sessions.watermarks import Watermarks

@@ -1,7 +1,5 @@
 """The connections with other nodes: the replicator's transport, and waits for acknowledgements."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The planner, and what it reads from a running node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

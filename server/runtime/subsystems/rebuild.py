@@ -3,8 +3,6 @@
 An empty store would answer reads at ONE with missing keys, and knows neither the users nor the cluster's settings.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import ssl

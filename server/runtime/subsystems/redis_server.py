@@ -1,7 +1,5 @@
 """The Redis port: the native frontend, its Python command handlers and access control."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

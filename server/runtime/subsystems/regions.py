@@ -1,7 +1,5 @@
 """Agreements between regions: proofs, homes, counter rights, drains, regional databases, the configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 

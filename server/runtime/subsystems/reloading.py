@@ -1,7 +1,5 @@
 """What SIGHUP does: reload the credentials, and apply the settings that can change while a node runs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

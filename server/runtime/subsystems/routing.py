@@ -1,7 +1,5 @@
 """Request routing: the ring, peer RPC, the ownership table, and the quorums within and across regions."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from everwrite.server.common.settings.consistency import Level

@@ -1,7 +1,5 @@
 """Commands that involve several nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Assembly of search."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from everwrite.server.common.settings.version import Release

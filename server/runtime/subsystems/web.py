@@ -1,7 +1,5 @@
 """The HTTP port: its server, its guard, and the services that only HTTP routes use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

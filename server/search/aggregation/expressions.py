@@ -1,7 +1,5 @@
 """The expressions of APPLY and FILTER, compiled to closures. A missing operand gives a missing result."""
 
-from __future__ import annotations
-
 import calendar
 import math
 import operator

@@ -4,8 +4,6 @@ It is a series of stages. Each applies and filters row by row, and then groups o
 exported and merged, so each shard runs the first stage, and the client's node the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The reducers of GROUPBY. Their states are plain data that can be merged, so each shard reduces its own rows."""
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Callable

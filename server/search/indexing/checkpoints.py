@@ -3,8 +3,6 @@
 A checkpoint is a cache. It is not synced, and whatever is wrong with it only costs a rebuild.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import struct

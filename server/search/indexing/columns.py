@@ -1,7 +1,5 @@
 """Arrays that are indexed by document id, and conversions between bitmaps and arrays of ids."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

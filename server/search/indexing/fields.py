@@ -8,8 +8,6 @@ A field of the `MIRRORED_TYPES` can stand in for the store: `values_of` gives th
 `unmirrored` ones, such as those with an array, or with a tag that was split or case-folded.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Invariant: the documents of an open snapshot do not change. While there is one, 
 one is retired until the snapshots that have it are closed.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Generator, Hashable, Iterable, Sequence

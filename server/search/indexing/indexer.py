@@ -4,8 +4,6 @@ A change only queues its key, whose current state is read later. So the order of
 gap a scan makes the index right again. The scan reads only the keys whose version differs from the indexed one.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterator, Mapping, Set

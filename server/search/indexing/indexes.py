@@ -1,7 +1,5 @@
 """A node's indexes: they follow the stored definitions and the key changes, within one memory budget."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """The documents of one index in the store, under the keys that the clients of one database use."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar

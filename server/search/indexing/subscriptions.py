@@ -1,7 +1,5 @@
 """Finds the indexes of a key, at a cost that does not depend on how many others there are."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 
 __all__ = ["Subscriptions"]

@@ -4,8 +4,6 @@ A new vector enters a flat segment, where it is searched exactly. For HNSW, back
 so no write or query waits for one. Faiss cannot delete from a graph: one with many deleted vectors is moved too.
 """
 
-from __future__ import annotations
-
 import importlib
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """HIGHLIGHT and SUMMARIZE: they mark the words of a result that its query has found, and cut the text around them."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterator, Set

@@ -1,7 +1,5 @@
 """The arguments of FT.SEARCH, FT.AGGREGATE and FT.TAGVALS, parsed without regard to an index."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Checks a command against an index's definition, and plans what to load and compute for it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """SLOP and INORDER: whether some words are near each other in a text."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 

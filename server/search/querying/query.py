@@ -1,7 +1,5 @@
 """The syntax tree of a query. Nodes name fields of the schema, and are immutable so that trees can be cached."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the words in Chinese text, which has no blanks between them. The dictionary is in the extra `chinese`."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.metadata
 import mmap

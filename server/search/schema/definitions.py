@@ -1,7 +1,5 @@
 """The definition of an index: the arguments of FT.CREATE, parsed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter

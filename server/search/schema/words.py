@@ -1,7 +1,5 @@
 """Reads the arguments of a search command, with errors that name the option."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 

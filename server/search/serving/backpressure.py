@@ -1,7 +1,5 @@
 """Slows this node's writers down to the rate of indexing, since a query waits for all earlier writes. Sans-I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["Backpressure"]

@@ -1,7 +1,5 @@
 """The commands that create, alter and drop indexes and aliases. Each is a compare-and-set of a record at the leader."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

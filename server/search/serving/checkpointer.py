@@ -1,7 +1,5 @@
 """Decides when an index gets a checkpoint, and writes it. Checkpoints give way to the store and to erasures."""
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import closing

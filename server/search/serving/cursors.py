@@ -4,8 +4,6 @@ Invariant: a cursor gives a page only if the node of its client has received the
 a read after an error reply skips no rows. A reply that is lost between that node and the client goes unnoticed.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import zlib

@@ -1,7 +1,5 @@
 """The parts of a node that search uses."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

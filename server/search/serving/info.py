@@ -1,7 +1,5 @@
 """FT.INFO. Clients read its definition and attributes by position, so their order is that of Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

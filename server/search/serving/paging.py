@@ -4,8 +4,6 @@ Of a streamed plan it holds one chunk of rows, and the position after it. The sh
 query again, from that position. Of any other plan it holds the complete result.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence

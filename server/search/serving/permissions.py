@@ -1,7 +1,5 @@
 """Key ACLs. As in Redis, a user needs all keys that an index can cover: counts and scores would reveal the others."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final

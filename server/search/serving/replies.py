@@ -1,7 +1,5 @@
 """Merges the outcomes of shards into the reply to FT.SEARCH or FT.AGGREGATE."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple

@@ -2,8 +2,6 @@
 its reply waits until the writes that it may show are committed. Importing this module loads the libraries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs queries in time slices, so that neither a long one nor many short ones hold up the event loop."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

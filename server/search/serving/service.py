@@ -3,8 +3,6 @@
 Until the first index or search command it only polls the definitions, and has loaded no library.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import math

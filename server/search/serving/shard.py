@@ -1,7 +1,5 @@
 """Answers the search commands that read, from this node's indexes. Sans-I/O; the caller sees to leases and commits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 

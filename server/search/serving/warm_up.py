@@ -4,8 +4,6 @@ It does so only while another node of the region can answer queries instead, so 
 build at once. Once over, the warm-up does not return: a new index would otherwise make all nodes unready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

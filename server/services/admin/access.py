@@ -1,7 +1,5 @@
 """A node's access control: its users, their logins on the Redis port, and the end of logins that were revoked."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

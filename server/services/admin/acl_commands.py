@@ -1,7 +1,5 @@
 """The ACL command. A change of a user is computed at the client's node and stored by the region's leader."""
 
-from __future__ import annotations
-
 import functools
 import secrets
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The CLIENT subcommands that name, list, unblock and close this node's connections."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The filters of CLIENT LIST and CLIENT KILL: those of Redis, and Valkey's additions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import takewhile
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """CLIENT PAUSE and CLIENT UNPAUSE, for the Redis clients of this node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import trio

@@ -1,7 +1,5 @@
 """Turns the syntax of a command into the tree of arguments that COMMAND DOCS replies with."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterator

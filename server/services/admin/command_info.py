@@ -1,7 +1,5 @@
 """COMMAND and the HELP subcommands, derived from the command table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """EW.COMPACT and BGREWRITEAOF: return this node's disk space now."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The commands that set up a connection: HELLO, AUTH, SELECT, RESET and QUIT."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 

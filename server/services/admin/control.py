@@ -1,7 +1,5 @@
 """Dispatch of the commands that the frontend hands up to Python. Their handlers are in the modules beside this one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

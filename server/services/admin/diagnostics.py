@@ -1,7 +1,5 @@
 """SLOWLOG, LATENCY and MONITOR, and the per-command sections of INFO."""
 
-from __future__ import annotations
-
 import re
 import time
 from bisect import bisect_left

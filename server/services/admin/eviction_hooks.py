@@ -1,7 +1,5 @@
 """Connects the limits on live data with CONFIG and INFO."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

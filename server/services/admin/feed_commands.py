@@ -1,7 +1,5 @@
 """EW.CHANGES: the change feed on the Redis port, one page for each call."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec

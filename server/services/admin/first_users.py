@@ -1,7 +1,5 @@
 """Keeps a new node from being open to everyone while it lacks the cluster's users."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from everwrite.server.commands.auth.directory import Directory, encode_user

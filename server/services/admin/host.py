@@ -1,7 +1,5 @@
 """The interface between command handlers and the node that hosts them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 

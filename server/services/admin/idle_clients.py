@@ -1,7 +1,5 @@
 """Closes Redis connections that have been idle for too long: Redis's parameter `timeout`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

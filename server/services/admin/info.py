@@ -1,7 +1,5 @@
 """The text of INFO: sections of `name:value` lines, with the names that Redis clients and tools look for."""
 
-from __future__ import annotations
-
 import math
 import os
 import resource

@@ -1,7 +1,5 @@
 """INFO keyspace. The store does not count keys with a TTL, so each call scans a bounded part of it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The subcommands of MEMORY that concern the node rather than a key."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from everwrite.server.commands.resp.arguments import OK

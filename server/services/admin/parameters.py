@@ -1,7 +1,5 @@
 """CONFIG: a node's parameters under Redis's names. Only changes of cluster settings outlast a restart."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Connects pub/sub with the control commands: its handlers, RESET, CLIENT LIST, INFO and CONFIG."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from everwrite.server.requests.pubsub.pushes import OutputLimit

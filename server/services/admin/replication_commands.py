@@ -1,7 +1,5 @@
 """WAIT, WAITAOF, and the EW commands that Python answers: consistency levels, sessions and conflicts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 

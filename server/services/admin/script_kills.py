@@ -1,7 +1,5 @@
 """SCRIPT KILL and FUNCTION KILL at a node that runs no script. One that does answers in reactor/busy_replies.pyx."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final

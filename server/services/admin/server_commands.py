@@ -1,7 +1,5 @@
 """Commands about the server as a whole, and the refusals of those that make no sense for Everwrite."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import TYPE_CHECKING, Final

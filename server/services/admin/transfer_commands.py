@@ -1,7 +1,5 @@
 """EW.IMPORT and EW.EXPORT, by which the tools register; docs/internals/formats/transfers.md has their actions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Copies the logs of a backup's nodes to the repository, from their checkpoints on."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import reduce

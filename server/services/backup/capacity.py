@@ -1,7 +1,5 @@
 """Whether an import or a restore fits on a cluster's disks and under its `maxmemory`, and whether keys were evicted."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Takes one backup of a running region: one replica of each partition, at a common cut."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

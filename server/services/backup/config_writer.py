@@ -1,7 +1,5 @@
 """Adds the settings, homes, indexes, scripts and users of an `Image` to a running cluster. What it has stays."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Where backups are stored: named objects in a directory or an S3 bucket."""
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

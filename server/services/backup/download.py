@@ -1,7 +1,5 @@
 """Downloads a backup's tables and log into a scratch directory, from which a failed restore can resume."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Authenticated encryption of a repository's objects; docs/internals/formats/repository.md has the format."""
 
-from __future__ import annotations
-
 import base64
 import re
 import secrets

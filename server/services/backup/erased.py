@@ -1,7 +1,5 @@
 """Keeps a restore from bringing erased keys back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 

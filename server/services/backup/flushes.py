@@ -1,7 +1,5 @@
 """Flushes as restore points: announcing one that runs in steps, and collecting their records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import TYPE_CHECKING, Final

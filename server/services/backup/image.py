@@ -1,7 +1,5 @@
 """Rebuilds the data of a backup at a point in time, in scratch stores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, reduce

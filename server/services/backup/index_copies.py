@@ -1,7 +1,5 @@
 """Reads and creates the definitions of search indexes as a client, in Everwrite or in Redis."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import asdict

@@ -4,8 +4,6 @@ They are new writes of the visible values. The backup's own CRDT states would lo
 them, and a counter that is written as a value cannot be counted twice. Every command is idempotent, and so retried.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Every writer announces itself with a lock object and then looks for others, so o
 the other. A lock that is not renewed expires, since its process may have been killed.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

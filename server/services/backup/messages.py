@@ -1,7 +1,5 @@
 """What a backup asks of a node, over HTTP and from there over a peer link, and the node's replies in msgpack."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The coverage of a node's store, and the commands by which tools ask a node for a region's coverage and disks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The client side of `messages`: requests to any node of a region, through the HTTP port of one."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, TypeVar

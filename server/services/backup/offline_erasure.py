@@ -1,7 +1,5 @@
 """Applies later erasures to a data directory that was restored from an offline backup, before a node runs on it."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable, Collection

@@ -3,8 +3,6 @@
 docs/internals/formats/repository.md has the format.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterable, Iterator

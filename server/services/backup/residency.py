@@ -1,7 +1,5 @@
 """Keeps a restore from writing keys where residency rules forbid them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import TYPE_CHECKING

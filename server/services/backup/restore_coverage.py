@@ -1,7 +1,5 @@
 """Compares a backup's coverage with a cluster's current rules, to limit what a restore writes and deletes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Restores a backup into a running cluster: chooses it, rebuilds it, and only then writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, suppress

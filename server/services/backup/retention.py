@@ -1,7 +1,5 @@
 """Deletes old backups, and the objects that no remaining backup needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 

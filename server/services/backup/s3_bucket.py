@@ -1,7 +1,5 @@
 """A backup destination in S3 or a compatible store, with retries of transient errors."""
 
-from __future__ import annotations
-
 import random
 import re
 import threading

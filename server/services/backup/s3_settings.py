@@ -1,7 +1,5 @@
 """Options for obstore, which reads the AWS_* variables itself but no profile. Variables take precedence."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs backups: once, or periodically with log archiving in between."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

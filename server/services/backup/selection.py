@@ -1,7 +1,5 @@
 """Compares the coverage of backups: which of them a restore should use, and whether they hold the whole cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 

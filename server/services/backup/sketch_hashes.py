@@ -1,7 +1,5 @@
 """Warns of copied HyperLogLogs whose hash function differs from that of a cluster's new ones."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["mixing_warning"]

@@ -1,7 +1,5 @@
 """The snapshots that a backup reads its tables from."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Collection

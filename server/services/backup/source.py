@@ -1,7 +1,5 @@
 """A node's side of an online backup: it only reads its table files and its log, and never holds back truncation."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

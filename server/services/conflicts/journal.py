@@ -8,8 +8,6 @@ found twice has the same id.
 It also keeps the writes that a seal voids. Lost and doubtful ones are exempt from the size limit.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Reports committed writes that a seal has voided, as a problem and an alert."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import product

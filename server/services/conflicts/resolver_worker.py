@@ -5,8 +5,6 @@ of a handler, module:function, and the siblings; an answer whether it went well,
 bounds the memory that it may use for data.
 """
 
-from __future__ import annotations
-
 import importlib
 import resource
 import signal

@@ -5,8 +5,6 @@ its own (resolver_worker.py), with a deadline and a bound for its memory; what i
 siblings take the place of those. When it fails, whoever reads gets them as in a bucket with the policy "siblings".
 """
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Writes the loser of a conflict again, as an ordinary write."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ cut off from each other both serve, and links reconnect seconds after the networ
 all its regions all the time, so one whose checks stopped at the cut has lost this region and writes to another.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Collection, Hashable, Sequence

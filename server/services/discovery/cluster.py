@@ -4,8 +4,6 @@ It has one shard per leader while the `SlotMap` is active. Otherwise one primary
 not lead, so that a client that visits each primary for SCAN, KEYS or DBSIZE still sees every key once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ A Sentinel client's connection looks like any other. But no sentinel names this 
 is diverted, so only the connections from before are closed. A client that comes back has no other address, and stays.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Final
 

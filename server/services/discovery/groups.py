@@ -1,7 +1,5 @@
 """A region as Redis clients expect it: one primary and its replicas. Sans-I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Mapping

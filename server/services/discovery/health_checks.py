@@ -5,8 +5,6 @@ it by its name gets one. The name is the one option that every such library also
 Its data connections have the name too, and Jedis and redis-py fail a command if the PING that precedes it fails.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import OrderedDict

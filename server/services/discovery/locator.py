@@ -4,8 +4,6 @@ The primary is the leader of partition 0. In an unsharded region that node leads
 forwards the commands for other leaders, so a client that sends it everything still gets correct results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -9,8 +9,6 @@ the setting `client_handoff`, or the endpoint type `none`, which no library pick
 choice only for a library that does not name itself, since that may be one that reads them late.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import re

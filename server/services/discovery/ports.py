@@ -1,7 +1,5 @@
 """The kind of Redis server that each port appears to be. Some clients choose their mode by probing it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final

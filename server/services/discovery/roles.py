@@ -1,7 +1,5 @@
 """With `follower_role = "replica"`: ROLE, HELLO and INFO describe the primary and replicas that discovery names."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from everwrite.server.services.discovery.locator import local_host

@@ -1,7 +1,5 @@
 """The SENTINEL command and its events. Every node is a sentinel."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import defaultdict
 from collections.abc import Callable

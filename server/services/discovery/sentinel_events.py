@@ -1,7 +1,5 @@
 """Turns the changes of a master and its replicas into Redis Sentinel's events. Sans-I/O."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A sharded region as Redis Cluster clients expect it: primaries with slot ranges, and their replicas. Sans-I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tracks which node cluster clients are given for each partition, and tells the frontend where to redirect them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Decides whether a node is stranded: on the minority side of what may be a partition. Sans-I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ A change of this region is, once a majority of its replicas has committed it. A 
 node has committed it: it is then stored in two regions.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The peer requests of kind FEED, and their answers."""
 
-from __future__ import annotations
-
 import msgspec
 
 from everwrite.feed.cursor import Selection, Shard, Vector

@@ -1,7 +1,5 @@
 """Which stored keys a region's clients see. A mirror's cursor is valid only while that stays the same."""
 
-from __future__ import annotations
-
 import zlib
 from typing import TYPE_CHECKING
 

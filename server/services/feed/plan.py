@@ -1,7 +1,5 @@
 """Which replica each partition of a feed is read from. Sans-I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import reduce

@@ -1,7 +1,5 @@
 """The change feed of the whole region, as any node assembles it from the replicas of each partition."""
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections.abc import Callable, Sequence

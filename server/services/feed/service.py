@@ -1,7 +1,5 @@
 """Assembles the change feed of a node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.key_map import KeyMap

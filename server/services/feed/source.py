@@ -1,7 +1,5 @@
 """Reads the change feed of this node's store, for its own clients and for the other nodes of its region."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """A client's view of the change feed: what its user may read, checked anew for every page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the new address of a peer that has moved and does not dial this node, by asking nodes that it does dial."""
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """What a node has yet to replicate, with the evidence from which `lag_checks` finds the cause. Sans-I/O."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import deque

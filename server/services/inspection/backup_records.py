@@ -1,7 +1,5 @@
 """The system entries that tell every node when each region was last backed up, and under which residency rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """A background scan for the largest keys of a node."""
 
-from __future__ import annotations
-
 import heapq
 import time
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The checks of the cluster as a whole: its nodes, quorums, regions, links, configuration and backups."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, Final

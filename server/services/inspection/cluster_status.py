@@ -1,7 +1,5 @@
 """The status of the whole cluster: each node's report, and the summary that `GET /v1/cluster` returns. Sans-I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the checks of `problems.PROBLEMS` share. They read the document of `GET /v1/cluster`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A node without a working link to this one is asked through the nodes that report
 hub topology does not hide it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence

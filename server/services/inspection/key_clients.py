@@ -1,7 +1,5 @@
 """The clients of the keys that a node has sampled, for hot keys."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """One replica's state of a key, as `GET /v1/cluster/key` shows it for each region."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

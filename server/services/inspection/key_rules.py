@@ -1,7 +1,5 @@
 """The effective rules of one key in plain lines, for `everwrite why` and the dashboard."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from everwrite.server.common.planning.effects import limit_text

@@ -1,7 +1,5 @@
 """The checks of replication lag: its cause, and the retained log that it uses up."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Measures how close a node is to its limits: CPU, descriptors, connections, quorums, certificates and clocks."""
 
-from __future__ import annotations
-
 import os
 import resource
 import time

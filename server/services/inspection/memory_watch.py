@@ -1,7 +1,5 @@
 """Measures what holds a node's memory, and frees some when the total nears the limit."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """A node's vital signs: recent errors and hot keys, free disk space, memory, the last backup and scrub."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence

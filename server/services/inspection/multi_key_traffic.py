@@ -1,7 +1,5 @@
 """The commands of a region that would get CROSSSLOT if a ring change separated their keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """The checks of each node's resources and clients."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """What ordering costs, in lines for status and the dashboard."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

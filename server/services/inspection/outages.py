@@ -1,7 +1,5 @@
 """What stops with a region, and what is taken over: the fields of the status, and the checks that read them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final
 

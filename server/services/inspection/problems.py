@@ -4,8 +4,6 @@
 `PROBLEMS`. Each entry needs a test in tests/cluster/problems/ that provokes it and follows its advice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The progress of an upgrade, from the nodes' reports. Sans-I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

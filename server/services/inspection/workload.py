@@ -1,7 +1,5 @@
 """The slow commands, stalls, hot keys and big keys of many nodes, each merged into one list."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import islice

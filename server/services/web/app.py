@@ -4,8 +4,6 @@ Routes are matched on the path as it was sent, still percent-encoded: a key is o
 so that `/v1/keys/a%2Fwhy` is the key `a/why` and never the route `why` of the key `a`.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """What the routes of the HTTP interface share: JSON out, and small bodies in."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """The HTTP response for each exception and each error reply of a command."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Final

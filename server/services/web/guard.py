@@ -1,7 +1,5 @@
 """Authentication and authorization of HTTP requests. Each route needs the right to one Redis command."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Mapping, Sequence

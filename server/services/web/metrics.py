@@ -5,8 +5,6 @@ use. A figure that a part doesn't give (as a store that measures no syncs) is le
 answer, never shown as 0. `docs/reference.py` generates `docs/reference/metrics.md` from `FAMILIES`.
 """
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

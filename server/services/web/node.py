@@ -1,7 +1,5 @@
 """The interface through which routes and metrics read a running node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -1,7 +1,5 @@
 """Generates the OpenAPI 3.1 document from the routes, their docstrings and their `Spec`s."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final

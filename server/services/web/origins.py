@@ -1,7 +1,5 @@
 """Refuses requests that a web page of another origin makes a browser send, directly or by DNS rebinding."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable, Mapping

@@ -1,8 +1,7 @@
 """Declares a route in one place: its method, path and right, what it accepts and returns, and its handler."""
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -66,7 +65,7 @@ class Routes(list[DeclaredRoute]):
         spec = Spec(**fields)
 
         def decorate(handler: Handler) -> None:
-            wanted = inspect.signature(handler).parameters
+            wanted = inspect.signature(handler, annotation_format=Format.STRING).parameters
 
             async def endpoint(request: Request) -> Response:
                 arguments: dict[str, object] = {"node": request.app.state.node, "request": request}

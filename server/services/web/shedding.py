@@ -3,8 +3,6 @@
 Only what clients ask of keys is: whoever looks after the node gets in.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """What a route accepts and returns. The same description parses its requests and generates /openapi.json."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

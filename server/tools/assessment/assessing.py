@@ -1,7 +1,5 @@
 """An assessment from start to end: one pass over the source, a trial import of a sample, and the conclusions."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass

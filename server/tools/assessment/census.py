@@ -3,8 +3,6 @@
 A stratum has the keys of one type and of similar size, so a few large keys are never lost among many small ones.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The cluster file for an assessment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

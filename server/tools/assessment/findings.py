@@ -1,7 +1,5 @@
 """Compares what a source uses with what Everwrite offers."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The machines for measured volumes and load. docs/reference/assess.md explains the model."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

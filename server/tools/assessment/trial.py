@@ -1,7 +1,5 @@
 """Imports each stratum's sample into a scratch store, and extrapolates what it takes there."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields

@@ -1,7 +1,5 @@
 """How the application uses a running server: its commands, load, settings and users. Nothing here reads keys."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

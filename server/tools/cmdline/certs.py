@@ -1,7 +1,5 @@
 """`everwrite certs`: the certificates of nodes, and the keys of session tokens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -8,8 +8,6 @@ Exit status, the same for all commands:
 Whatever takes long to import is imported by the command that needs it.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import json

@@ -1,7 +1,5 @@
 """`everwrite cluster`: generate the files of all nodes from one cluster file."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

@@ -1,7 +1,5 @@
 """`everwrite config`: the settings that hold in all regions, their versions, and who may change them."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Mapping

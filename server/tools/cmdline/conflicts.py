@@ -1,7 +1,5 @@
 """`everwrite conflicts`: see what lost against concurrent writes, bring it back, and try another policy on it."""
 
-from __future__ import annotations
-
 import json
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """`everwrite database`: take over the regional databases of a lost region, and hand them back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

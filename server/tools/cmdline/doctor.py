@@ -1,7 +1,5 @@
 """`everwrite doctor`: check a closed store, and salvage it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

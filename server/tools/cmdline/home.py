@@ -1,7 +1,5 @@
 """`everwrite home`: set and move the home regions of buckets and databases."""
 
-from __future__ import annotations
-
 import click
 
 from everwrite.crdt.database_keys import DATABASES

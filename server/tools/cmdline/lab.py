@@ -1,7 +1,5 @@
 """`everwrite lab`: run a cluster on this machine, and inject faults into it."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

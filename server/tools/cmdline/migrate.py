@@ -1,7 +1,5 @@
 """`everwrite ring migrate`: move stopped nodes to another placement rule."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import ExitStack

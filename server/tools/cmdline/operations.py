@@ -1,7 +1,5 @@
 """`everwrite operations`: list and cancel long operations."""
 
-from __future__ import annotations
-
 import json
 
 import click

@@ -1,7 +1,5 @@
 """`everwrite ownership`: who writes each database and bucket, as `GET /v1/ownership` reports it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`everwrite preset`: tune a cluster for the libraries that an application uses."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

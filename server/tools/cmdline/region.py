@@ -1,7 +1,5 @@
 """`everwrite region`: drain, fail, take over, restore and expel regions, and verify that they have converged."""
 
-from __future__ import annotations
-
 import getpass
 import time
 from collections.abc import Iterator

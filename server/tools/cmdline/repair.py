@@ -1,7 +1,5 @@
 """`everwrite repair`: have a node compare what it holds with all others that hold it, and mend what differs."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

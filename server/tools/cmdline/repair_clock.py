@@ -1,7 +1,5 @@
 """`everwrite repair-clock`: move the future timestamps of stopped nodes back to the present."""
 
-from __future__ import annotations
-
 import json
 import logging
 from dataclasses import asdict

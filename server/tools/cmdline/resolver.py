@@ -1,7 +1,5 @@
 """`everwrite resolver`: look whether a handler that makes one value of siblings is fit for that."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

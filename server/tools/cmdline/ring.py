@@ -1,7 +1,5 @@
 """`everwrite ring`: look at a region's ring and change it, through any of its nodes."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

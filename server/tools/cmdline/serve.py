@@ -1,7 +1,5 @@
 """`everwrite serve` and `everwrite config show`: the commands with an option for each setting of a node."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

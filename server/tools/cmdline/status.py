@@ -1,7 +1,5 @@
 """`everwrite status`: all regions and nodes, as `GET /v1/cluster` reports them."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

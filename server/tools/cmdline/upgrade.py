@@ -1,7 +1,5 @@
 """`everwrite upgrade`: show the cluster version, and finalize an upgrade."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`everwrite user`: manage users with the ACL commands of a node's Redis port."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

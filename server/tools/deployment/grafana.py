@@ -1,7 +1,5 @@
 """The Grafana dashboard. Its queries rely only on the labels `job` and `instance`, which every scrape adds."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 __all__ = ["dashboard"]

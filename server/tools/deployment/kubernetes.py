@@ -1,7 +1,5 @@
 """The Helm chart, and its values and Secrets for each region of a cluster file."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """A Prometheus configuration that scrapes a cluster file's nodes, its alert rules, and the Grafana dashboard."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

@@ -5,8 +5,6 @@ without which the port does nothing. A connection carries one request and one an
 While a lab runs it holds a lock on `lab.lock`; the lock, not the presence of a file, says whether one runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hmac

@@ -1,7 +1,5 @@
 """`everwrite lab corrupt`: flips a bit in a table file of a running node."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A large lab has about a thousand connections. One task serves them all from its 
 direction costs more per message than the nodes spend on it.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

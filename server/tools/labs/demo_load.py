@@ -1,7 +1,5 @@
 """The lab's demo load: a small shop whose clients run in every region and write some of the same keys."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

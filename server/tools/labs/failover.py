@@ -1,7 +1,5 @@
 """`everwrite lab failover`: what clients notice when a region dies, told as it happens."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ The lab starts the nodes, shows how they are, does what commands from other term
 the end. It holds no data: the nodes do, each in its own folder.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A lab node's connection to the lab that started it, behind `/v1/lab`."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """How often a lab polls its nodes. A poll costs a node more than a second of idling."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

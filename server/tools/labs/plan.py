@@ -1,7 +1,5 @@
 """What a lab consists of: its regions, nodes, ports and round trips, and the configuration of each node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node of a lab as a process: started, watched, ended; and its health as it tells it over HTTP."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -9,8 +9,6 @@ and what was on its way is lost. New connections are left in the listener's queu
 resets all of these, so that both ends notice and connect afresh.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -5,8 +5,6 @@ Clients go where name servers send them, so that this is a name server without c
 and goes by the answers as `everwrite dns` does.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

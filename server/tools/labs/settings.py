@@ -1,7 +1,5 @@
 """Settings that all nodes of a lab get from its command line."""
 
-from __future__ import annotations
-
 import difflib
 import tempfile
 from collections.abc import Iterable

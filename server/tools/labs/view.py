@@ -1,7 +1,5 @@
 """What a lab prints: a live picture on a terminal, lines on change into a pipe."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

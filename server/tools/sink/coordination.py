@@ -1,7 +1,5 @@
 """What the instances of a sink share through Kafka: its topics, which instance is active, and the checkpoint."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from typing import Any, Final

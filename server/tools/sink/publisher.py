@@ -1,7 +1,5 @@
 """Publishes the change feed to Kafka. Each transaction holds events and the checkpoint after them."""
 
-from __future__ import annotations
-
 import logging
 import math
 import queue

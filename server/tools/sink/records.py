@@ -1,7 +1,5 @@
 """The formats of the sink's records. docs/reference/feed.md shows their fields."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Tells from the counters in INFO whether a Redis has been written. Expiry does not count."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from functools import partial

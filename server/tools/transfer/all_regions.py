@@ -1,7 +1,5 @@
 """Reads what one region's clients see, and under spare database numbers the regional keys of the other regions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The key in the target from which `import --follow` resumes; docs/internals/formats/import.md has its format."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

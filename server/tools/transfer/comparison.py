@@ -1,7 +1,5 @@
 """Compares a source's keys with the target's."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 `everwrite.Client` is not used: a transfer sends encoded batches, overlaps them, and needs the socket for PSYNC.
 """
 
-from __future__ import annotations
-
 import re
 import select
 import socket

@@ -1,7 +1,5 @@
 """Writes the keys and functions of a running cluster to an RDB file."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Carries the definitions of search indexes between running servers, and names those that a file leaves out."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from contextlib import suppress

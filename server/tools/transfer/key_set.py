@@ -1,7 +1,5 @@
 """A set of keys that takes constant memory."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Writes whole keys and functions to the target. Every write replaces, so it can be repeated."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """A connection that bounds the load on its server."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final

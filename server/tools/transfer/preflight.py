@@ -1,7 +1,5 @@
 """Checks of both servers before a transfer changes anything."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

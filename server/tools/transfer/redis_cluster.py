@@ -1,7 +1,5 @@
 """The primaries of a Redis Cluster and reading keys from them."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

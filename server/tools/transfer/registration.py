@@ -1,7 +1,5 @@
 """A tool's side of the life cycle of a transfer: registering, reporting, and closing."""
 
-from __future__ import annotations
-
 import threading
 import zlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What a transfer has done so far."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, Final

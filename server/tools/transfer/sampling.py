@@ -1,7 +1,5 @@
 """Reads a sample of the keys in a server or file, and changes nothing."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Walks over the keys and functions of a running server, Redis or Everwrite, with ordinary commands."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """The keys for which a source is authoritative: only for these does their absence mean that they were deleted."""
 
-from __future__ import annotations
-
 import secrets
 from itertools import chain, count
 from typing import Final, NamedTuple

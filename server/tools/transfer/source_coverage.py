@@ -1,7 +1,5 @@
 """Tells what a copy that is read through one node's Redis port lacks of its cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

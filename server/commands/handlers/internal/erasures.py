@@ -1,7 +1,5 @@
 """The system entries of erasures, and EW.ERASE. docs/internals/protocols/erasure.md has the protocol."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 from functools import cached_property, lru_cache

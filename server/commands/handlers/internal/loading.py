@@ -3,8 +3,6 @@
 A payload is a `KeyContent` in MessagePack. Unlike DUMP's format, it can hold every kind, and a part of a large key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final

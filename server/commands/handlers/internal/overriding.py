@@ -4,8 +4,6 @@ The record is a hidden hash in the key's partition. Its fields are the late chan
 the owner's state and context from before the first override, and the keys to which late transactions were applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, cast

@@ -1,7 +1,5 @@
 """Internal commands behind the HTTP routes that no Redis command expresses."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Sequence
 from contextlib import nullcontext

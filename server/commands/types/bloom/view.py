@@ -1,7 +1,5 @@
 """Bloom filters in the dashboard."""
 
-from __future__ import annotations
-
 from everwrite.server.commands.rdb.key_reader import as_map
 from everwrite.server.commands.types.pages import Page, PageReader, View
 

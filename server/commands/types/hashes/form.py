@@ -1,7 +1,5 @@
 """Hashes as Redis has them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final

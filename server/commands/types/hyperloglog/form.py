@@ -1,7 +1,5 @@
 """HyperLogLogs, which are strings in Redis. No command reads or writes their registers."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """A large JSON document in pages, one container or string at a time."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Annotated, Final

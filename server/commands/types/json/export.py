@@ -3,8 +3,6 @@
 The feed names no item of an array, but gives the whole array. A large one is compared with the target's copy.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections import defaultdict

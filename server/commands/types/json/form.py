@@ -1,7 +1,5 @@
 """JSON documents as RedisJSON has them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -4,8 +4,6 @@ With a JSONPath a command replies with one result for each match. With a legacy 
 read with the first, and a write with the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Final

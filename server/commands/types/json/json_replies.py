@@ -1,7 +1,5 @@
 """The forms in which the JSON commands reply with a value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 

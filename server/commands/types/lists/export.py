@@ -1,7 +1,5 @@
 """The commands that apply the feed's changes of a list, which name positions, to a list in Redis."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate, pairwise, takewhile

@@ -1,7 +1,5 @@
 """Lists as Redis has them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count, zip_longest
 

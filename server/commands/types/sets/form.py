@@ -1,7 +1,5 @@
 """Sets as Redis has them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from everwrite.server.commands.rdb.commands import Command, in_parts

@@ -1,7 +1,5 @@
 """Sorted sets as Redis has them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The commands that apply changes of a stream's elements (docs/internals/formats/stream.md) to a stream in Redis."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Streams as Redis has them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from dataclasses import replace

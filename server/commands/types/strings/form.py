@@ -1,7 +1,5 @@
 """Strings as Redis has them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from everwrite.server.commands.rdb import hyperloglog

@@ -1,7 +1,5 @@
 """Reads the presets, and works out which of their settings a cluster lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads users' own preset files (docs/reference/presets.md)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path

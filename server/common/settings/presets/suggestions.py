@@ -1,7 +1,5 @@
 """Recognises libraries by their keys and channels."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple

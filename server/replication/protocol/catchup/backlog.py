@@ -1,7 +1,5 @@
 """The replication lag of peers that are disconnected or get the log from others, so that no stream tells it."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ A pull or a resync normally sends the current states, once their writes are comm
 may be waiting for the receiver. It then gets older, committed states, and the rest from the log.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final, NamedTuple

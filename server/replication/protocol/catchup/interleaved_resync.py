@@ -5,8 +5,6 @@ records; that happens at any cluster version. Its neighbours still need the lead
 keeps streaming, and the states go between its batches.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final

@@ -3,8 +3,6 @@
 One state is under way at a time, and further requests wait for it. The peer confirms each part with `PartsTaken`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass

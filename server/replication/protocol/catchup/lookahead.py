@@ -5,8 +5,6 @@ transaction may have written that key. The receiver then applies its author's lo
 group, with the state. So neither readers nor the replicas that follow this node get between the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 

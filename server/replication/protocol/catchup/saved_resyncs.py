@@ -6,8 +6,6 @@ Invariant: the file has no mark that a cursor has given up when that cursor's ne
 numbers stand for other keys.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from contextlib import suppress

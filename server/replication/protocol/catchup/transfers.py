@@ -3,8 +3,6 @@
 The peer's `Hello` says how much of each it has received. Of these, only a resync outlasts a restart of this node.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

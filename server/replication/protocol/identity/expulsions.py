@@ -6,8 +6,6 @@ back. What some have of its last updates they tell the others. A region that com
 unless these have got what the old ones have written since.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final

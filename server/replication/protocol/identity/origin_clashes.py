@@ -7,8 +7,6 @@ Invariant: a position in a run is 0 or above the run's beginning. A position in 
 nodes exchange no updates while they disagree about a label. See docs/internals/formats/identity.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from everwrite.crdt.clock import merge

@@ -4,8 +4,6 @@ A directory is bound while it is the original store of a ring member that has me
 its owner: that of an embedded store or a lone node, a removed node's, a copy and a restored backup.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

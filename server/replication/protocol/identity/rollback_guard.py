@@ -8,8 +8,6 @@ open first renames the new one (origin_clashes.py).
 See docs/internals/formats/identity.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress

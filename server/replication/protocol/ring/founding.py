@@ -6,8 +6,6 @@ Other regions may remember a first ring of this one, so they get time to send it
 new ring *supersedes* the one that they remember: it is founded only when no data node is left that uses the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final
 

@@ -8,8 +8,6 @@ Invariants:
 - Epochs only rise.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping

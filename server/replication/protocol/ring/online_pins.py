@@ -9,8 +9,6 @@ Invariant: no ring change separates partitions until every node that an order na
 A scope pin can also be added to a sharded cluster, as long as it covers no keys.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable

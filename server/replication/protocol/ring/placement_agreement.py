@@ -8,8 +8,6 @@ Pins in the settings are binding, so a node with pins adopts only a rule that ha
 Invariant: nothing but hellos is accepted from a peer with another rule, except while pins are added online.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@ To cancel, each node replaces its export by a *withdrawal*, whose target is the 
 withdrawals of all data nodes, which proves that none has imported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path

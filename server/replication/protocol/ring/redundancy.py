@@ -1,7 +1,5 @@
 """Whether a region can do without the store of one of its nodes. Sans-I/O."""
 
-from __future__ import annotations
-
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.protocol.ring.membership import Membership
 

@@ -4,8 +4,6 @@ The store does not hold the ring, but its system entries say which epoch each no
 sharded region, which partitions it held. That is enough to check a ring that is proposed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """How a node comes by its first ring, from its configuration."""
 
-from __future__ import annotations
-
 import logging
 
 from everwrite.api.database import Database

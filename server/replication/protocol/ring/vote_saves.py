@@ -3,8 +3,6 @@
 Each step of a rebalance needs two votes, and each vote two fsyncs, which must not block the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from everwrite.server.common.placement.file import RingFile

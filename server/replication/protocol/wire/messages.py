@@ -5,8 +5,6 @@ Each message is one msgpack array whose first item is the tag (see docs/internal
 items beyond those named here are ignored, so that a later release can add to a message.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated, Final
 

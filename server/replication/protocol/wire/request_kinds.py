@@ -1,7 +1,5 @@
 """The kinds of requests that nodes send each other by `Forward`, and which of them a node answers."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in

@@ -4,8 +4,6 @@ Records only detect loss and duplicates. Their payload is the connection's TLS s
 docs/internals/protocols/kafka.md has the layout.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import struct

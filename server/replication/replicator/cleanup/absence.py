@@ -4,8 +4,6 @@ A node can extend only a key that it has. If every other node reports that it ha
 a key's creation until after its expiry, it never had the key alive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

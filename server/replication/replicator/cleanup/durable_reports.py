@@ -4,8 +4,6 @@ A report counts once it is durable on this node. A store keeps only each member'
 those is nearly always waiting for an fsync, so earlier ones are remembered here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from everwrite.crdt.clock import covers

@@ -5,8 +5,6 @@ Busy nodes report anyway; an idle one does when another node's report asks for i
 cannot have do not wait for it (absence.py), nor do those that a residency rule keeps out of its region.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -11,8 +11,6 @@ such nodes have applied every log as far as the reports that it was stable by.
 While the horizon of all keys is overdue, the keys of residency rules get theirs from the members in their own regions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection as Members
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Keeps a node's retirement vector; see `everwrite.crdt.retirement`. Sans-I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 import msgspec

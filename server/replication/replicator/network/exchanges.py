@@ -1,7 +1,5 @@
 """Peer connections that carry requests and replies, but no log: those of a table repair, and of a witness."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The Kafka client of the tunnel. Each node reads partition 0 of its own topic, and writes to those of its peers."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

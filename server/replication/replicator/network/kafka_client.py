@@ -1,7 +1,5 @@
 """The optional Kafka client library, and its settings."""
 
-from __future__ import annotations
-
 import logging
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each node dials one to every node whose log it follows. docs/internals/protocols/leases.md has the protocol.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import ssl

@@ -7,8 +7,6 @@ Invariants:
   stream is bounded by the replicator's window.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -8,8 +8,6 @@ Invariants:
 - Memory is bounded, whatever the topic holds.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

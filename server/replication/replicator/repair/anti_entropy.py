@@ -4,8 +4,6 @@ Sans-I/O; it feeds a queue of the scheduler. A dead node's last writes may have 
 will bring them to the others (Demers et al., *Epidemic algorithms for replicated database maintenance*, PODC 1987).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Iterable
 

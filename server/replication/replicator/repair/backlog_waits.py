@@ -7,8 +7,6 @@ Invariant: every wait ends. A job waits only for the positions at which it first
 come closer. A log that has stalled is left to the comparison.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ Invariants: a partition is announced as filled only if it is. The filled partiti
 purge are disjoint.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final

@@ -6,8 +6,6 @@ delete it never gets. Every member holds all updates behind a horizon, so the fi
 and the node skips them in the logs. System entries are not filled, and are therefore not skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

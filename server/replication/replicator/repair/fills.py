@@ -16,8 +16,6 @@ States are copied ahead of their transactions' logs, and a partition waits for t
 while each change of a missing key costs a round trip, so a wait before each message would grow with every job.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ acknowledgements, so its report counts instead.
 Invariant: a partition is either yet to be handed off, or to be purged, or neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import Final
 

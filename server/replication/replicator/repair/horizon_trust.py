@@ -6,8 +6,6 @@ next survey. So does a fill from unverified replicas. An unverified partition is
 sources was verified: it then may not have the stable writes, and does not replace their logs in the cut of a move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 from everwrite.server.common.placement.ring import Ring, bitmap_of, partitions_in

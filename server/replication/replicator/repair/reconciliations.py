@@ -14,8 +14,6 @@ Invariants:
 - What is sent to a peer takes at most `REPAIRS_SHARE` of `link_bytes_per_second`, and the log gets that much less.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

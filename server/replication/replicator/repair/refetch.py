@@ -4,8 +4,6 @@ The exchange has a connection of its own without a `Hello`, because the damaged 
 docs/internals/protocols/repair.md has the protocol.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Generator, Iterator

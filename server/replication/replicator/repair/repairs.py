@@ -4,8 +4,6 @@
 scheduler. A dry run changes nothing on either side.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ and catch-ups) and anti-entropy. The scheduler decides when, and reconciliations
 Invariants: at most one job per peer, and at most one per partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -8,8 +8,6 @@ retired origins, whose logs nobody sends any more. It fetches their system entri
 A partition of which a fence has refused a state is compared again until that state is repaired.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ A sender that holds every key adds the stores to its stream, and restarts that a
 each change behind the updates that the change depends on, so the receiver need not wait for these stores on that link.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping

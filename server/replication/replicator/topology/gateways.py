@@ -4,8 +4,6 @@ In an unsharded region one node, the *gateway*, follows each remote node and pas
 its region, or in a sharded one, follows every peer and sends its own log; relays.py has the relays of the latter.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Final

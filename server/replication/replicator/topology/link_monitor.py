@@ -7,8 +7,6 @@ end probe the other end: that tells a lost link from a lost node or region withi
 Only liveness depends on this view. See docs/internals/protocols/links.md.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import defaultdict

@@ -6,8 +6,6 @@ any path is left that does not lead through a third region.
 Invariant: a report only gives way to one of the same node with a greater version.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Final

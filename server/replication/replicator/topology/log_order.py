@@ -5,8 +5,6 @@ milliseconds. Otherwise the link's sender is asked for a backfill. If it refuses
 A stream also waits here for the repair of a damaged table.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

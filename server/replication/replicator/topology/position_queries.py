@@ -6,8 +6,6 @@ asks, and their reports carry the answers.
 Invariant: an answer is taken after the asking process has started, and while no earlier one can still add to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 

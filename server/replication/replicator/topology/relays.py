@@ -16,8 +16,6 @@ Invariants:
   batch shows.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

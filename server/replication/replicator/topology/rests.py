@@ -5,8 +5,6 @@ link's heartbeat interval and to its timeout. A node that lowers its offer sends
 dead link as quickly as without rests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from everwrite.api.database import Database

@@ -7,8 +7,6 @@ Invariants:
 - A reply is released only when this region has what the home had.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter, defaultdict

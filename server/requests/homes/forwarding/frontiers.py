@@ -1,7 +1,5 @@
 """The two waits around a forwarded write: for what one region has, until the other has it too."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import partial

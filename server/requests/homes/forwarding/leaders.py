@@ -1,7 +1,5 @@
 """The leaders of other regions, as the members that the reactor sends their writes to. Sans-I/O."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Sequence
 from typing import Final

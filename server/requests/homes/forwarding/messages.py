@@ -1,7 +1,5 @@
 """The payloads of the request kind `AT_HOME`."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The home's side of forwarding: it runs each attempt at most once, and keeps the result until the sender has it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Keeps another region's scripts and transactions from undeclared keys that they may not use at their home."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Puts back what a blocking pop has removed at its home, if the client never got the reply."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The response of `GET /v1/cluster/history`: the timelines of many nodes, on one time axis."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """The directory `history` of a node, with one file for each timeline. Its methods block."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping
 from contextlib import suppress

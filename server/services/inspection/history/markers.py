@@ -3,8 +3,6 @@
 An event may be read with the right to INFO, and is copied to all regions. So it names no key, key prefix or value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Turns successive readings of a node's counters into samples. Sans-I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Records a node's history, copies that of its peers, and saves both."""
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """One node's history, in rings of fixed-size slots (docs/internals/formats/history.md). Sans-I/O."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import Counter

@@ -1,7 +1,5 @@
 """POST /v1/batch: several commands, all or nothing."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

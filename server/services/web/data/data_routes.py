@@ -1,7 +1,5 @@
 """The data routes of the ASGI application: every operation, key scans, and `why`."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

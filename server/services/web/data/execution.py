@@ -4,8 +4,6 @@
 Idempotency-Key, errors, and the headers for caches.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

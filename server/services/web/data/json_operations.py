@@ -1,7 +1,5 @@
 """The routes of JSON documents. Values pass through as text, so that only the key's leader parses them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

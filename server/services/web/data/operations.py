@@ -4,8 +4,6 @@ A handler is a generator. It yields a command, is sent the decoded reply or has 
 response. The fast path drives it with callbacks and the ASGI route with a task, so each route exists once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The routes of counters, hashes, sets, sorted sets, lists, streams, HyperLogLogs and Bloom filters."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Annotated, Final, Literal

@@ -1,7 +1,5 @@
 """The routes of a whole key: its string value with preconditions and siblings, its type and its TTL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from typing import Annotated, Any, Final

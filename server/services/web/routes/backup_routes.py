@@ -1,7 +1,5 @@
 """The routes that `everwrite backup` reads a region through. Except for the layout, replies are in msgpack."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The whole cluster from one node: its status, history and workload, and one key in every region."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode

@@ -1,7 +1,5 @@
 """The configuration of all regions over HTTP: see it and its versions, change it, and have another region lead."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Policies of buckets and the conflict journal over HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any

@@ -1,7 +1,5 @@
 """Serves the dashboard's static files."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib import resources
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Ownership over HTTP: list it, take a regional instance over, hand it back, and inspect lost writes."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Final

@@ -1,7 +1,5 @@
 """Erasures over HTTP: start one, list them, and follow one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Regions that are declared failed and restored by hand, over HTTP; and what had not left those that have ended."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """GET /v1/changes: the change feed as server-sent events or NDJSON."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, get_args

@@ -1,7 +1,5 @@
 """The homes of buckets over HTTP: see them, and move one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec

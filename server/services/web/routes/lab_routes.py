@@ -1,7 +1,5 @@
 """The controls of `everwrite lab` over HTTP, for the dashboard. A node outside a lab has none."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec

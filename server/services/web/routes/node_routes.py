@@ -1,7 +1,5 @@
 """The routes about the node itself: probes, metrics, its status, and the description of all routes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from starlette.requests import Request

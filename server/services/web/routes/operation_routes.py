@@ -1,7 +1,5 @@
 """Long operations over HTTP: list those of the whole cluster, and cancel one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -1,7 +1,5 @@
 """Plans over HTTP: what a request to another route would do to the data."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

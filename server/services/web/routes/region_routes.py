@@ -1,7 +1,5 @@
 """The regions over HTTP: who is there, how to take one out of service, and how to give one up that is gone for good."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec

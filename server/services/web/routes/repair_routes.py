@@ -1,7 +1,5 @@
 """A repair over HTTP: begin one, and see what it has found."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -1,7 +1,5 @@
 """The ring over HTTP: look at it, ask what a change would move, and make it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from starlette.exceptions import HTTPException

@@ -1,7 +1,5 @@
 """The takeover of a lost region over HTTP. `GET /v1/cluster` has the plans, and each request carries out one step."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -1,7 +1,5 @@
 """Upgrades over HTTP: show the cluster version, and finalize it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import trio

@@ -9,8 +9,6 @@ Invariants:
 The lifespan protocol is not run, and there are no WebSockets.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections import Counter

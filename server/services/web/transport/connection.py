@@ -4,8 +4,6 @@ An idle connection waits in the lobby, which offers each complete request to the
 wakes only for the others, and runs the ASGI application for them.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Final
 

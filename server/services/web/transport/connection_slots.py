@@ -1,7 +1,5 @@
 """Which HTTP connections are served when there are more than a node serves at a time."""
 
-from __future__ import annotations
-
 import enum
 import select
 from collections import Counter

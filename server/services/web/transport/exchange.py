@@ -5,8 +5,6 @@ backpressure. Once the client is gone, too slow or over a limit, `receive` retur
 `ClientDisconnected`, an OSError as ASGI 2.4 asks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The limits of the HTTP server, and the answers to requests that exceed them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from everwrite.server.common.process.descriptors import HTTP_CONNECTIONS_MAX

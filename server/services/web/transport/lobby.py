@@ -4,8 +4,6 @@ Waking a task per request costs more than serving a simple one. So the lobby cal
 wakes that connection's own task only for a request that the fast path does not take.
 """
 
-from __future__ import annotations
-
 import logging
 import select
 from collections.abc import Callable

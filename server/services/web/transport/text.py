@@ -1,7 +1,5 @@
 """Whole responses, and the shape of error bodies."""
 
-from __future__ import annotations
-
 import json
 from typing import Final, NamedTuple
 

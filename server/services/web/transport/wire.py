@@ -1,7 +1,5 @@
 """The bytes of one HTTP connection: reads that feed its parser, writes with deadlines, and TLS."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """`everwrite assess`: whether a Redis application fits, and which machines it needs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

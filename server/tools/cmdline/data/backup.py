@@ -1,7 +1,5 @@
 """`everwrite backup`: of a running cluster with --node, and else of a closed store."""
 
-from __future__ import annotations
-
 import math
 import re
 from pathlib import Path

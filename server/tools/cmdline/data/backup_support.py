@@ -1,7 +1,5 @@
 """The options and the output that `everwrite backup`, `restore` and `backups` share."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """`everwrite backups`: listing, checking and deleting the backups of a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 

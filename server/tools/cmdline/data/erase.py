@@ -1,7 +1,5 @@
 """`everwrite erase` and `everwrite erasures`."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """`everwrite kafka-sink`: publish the change feed to Kafka."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The offline form of `everwrite restore`, which makes a data directory."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`everwrite restore`: into a running cluster with --node, and else into a new directory."""
 
-from __future__ import annotations
-
 import functools
 import math
 import os

@@ -1,7 +1,5 @@
 """Registers `everwrite restore` with its cluster, as a long operation, and carries the writes that its fence covers."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

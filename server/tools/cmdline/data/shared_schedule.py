@@ -1,7 +1,5 @@
 """Runs a backup schedule in turns with the same command on other hosts; see `BackupSchedules`."""
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

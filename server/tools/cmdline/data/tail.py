@@ -1,7 +1,5 @@
 """`everwrite tail`: print the change feed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """`everwrite import` and `everwrite export`."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """The unreplicated writes of an expelled region, for `conflicts list` and `conflicts restore` with `--expelled`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path

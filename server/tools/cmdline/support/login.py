@@ -1,7 +1,5 @@
 """The options with which every command logs in to a node and verifies its certificate."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Logging for the commands that keep running."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The one record and the one listing of writes that a failure has kept from taking effect in time."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Calls from CLI commands to a node's HTTP API."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

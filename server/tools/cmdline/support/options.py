@@ -1,7 +1,5 @@
 """What several commands have: options, and how they show times."""
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Prints the plan of a change before a command makes it, and asks on a terminal before an irreversible step."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Any

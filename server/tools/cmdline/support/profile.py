@@ -3,8 +3,6 @@
 `cluster init` writes it to the cluster directory, and links the user's first one from the configuration directory.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The progress of a long command, on standard error."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

@@ -1,7 +1,5 @@
 """The top-level group of `everwrite`: its commands, which load on demand, and their help under headings."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections import UserDict
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads the missed, void and set-aside writes that a running cluster knows, for `conflicts list --unreplicated`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`everwrite anycast`: the process of ExaBGP's that announces the addresses of a region while it serves."""
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import os

@@ -1,7 +1,5 @@
 """`everwrite dns`: a name server that sends clients to regions that are there."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """`everwrite config exabgp`: a configuration with which ExaBGP announces the addresses of a region while it serves."""
 
-from __future__ import annotations
-
 import ipaddress
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """`everwrite config haproxy`: a configuration with which HAProxy divides clients among the nodes of a region."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

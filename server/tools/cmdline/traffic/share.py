@@ -1,7 +1,5 @@
 """`everwrite share`: how many of its clients a node gets, while its operator wants it to have fewer."""
 
-from __future__ import annotations
-
 import click
 
 from everwrite.server.tools.cmdline.support.node_api import call_node, local_node_option

@@ -6,8 +6,6 @@ with the source's offset, and the commands up to that offset are skipped for its
 transaction, so it holds whatever nodes or regions own the keys.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator

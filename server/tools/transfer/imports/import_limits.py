@@ -1,7 +1,5 @@
 """Applies `Capacity` to the entries of an import, and reports the keys that the target evicts."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator

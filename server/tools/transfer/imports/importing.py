@@ -1,7 +1,5 @@
 """An import from start to end: from a file, or from a server by PSYNC or by scanning."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """Turns the path that an operator names into one checked RDB file: unpacks it, and replays append-only files."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import re

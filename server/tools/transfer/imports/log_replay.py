@@ -4,8 +4,6 @@ The target gets only the result. So the log's flushes and deletes spare its othe
 extended later, and an interrupted import can be repeated.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import BinaryIO, Final

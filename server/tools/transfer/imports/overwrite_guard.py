@@ -5,8 +5,6 @@ key that it has written since, so any newer one is an application's. The cluster
 A key from before the last copy is the import's only if an earlier copy has written it.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

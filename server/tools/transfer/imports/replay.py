@@ -5,8 +5,6 @@ expires keys by its own clock, so a key may be gone before the command that exte
 here are written so that their replies show that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The link on which Redis sends a replica its snapshot and then its commands (PSYNC)."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """A temporary store in this process that runs Redis's data commands. Its clock stands still."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

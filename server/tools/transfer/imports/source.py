@@ -1,7 +1,5 @@
 """The servers that an import reads: one, or all primaries of a Redis Cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Keeps a Redis equal to what one region's clients see, a transaction at a time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final

@@ -5,8 +5,6 @@ commands on one connection, and so in its replication stream. Invariant: a prima
 its checkpoint, and may have later ones. Events carry current values, so applying those again is harmless.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Turns the events of a live export into Redis commands."""
 
-from __future__ import annotations
-
 import re
 import time
 import zlib

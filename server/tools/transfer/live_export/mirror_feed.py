@@ -1,7 +1,5 @@
 """Reads the change feed for a live export, and combines its pages into one event for each key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

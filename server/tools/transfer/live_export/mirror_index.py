@@ -1,7 +1,5 @@
 """What a live export knows of the collections in its target. It is a cache in a temporary file, lost at each start."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from typing import Final, NamedTuple

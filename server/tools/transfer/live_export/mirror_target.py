@@ -1,7 +1,5 @@
 """The Redis that a live export writes to. Each transaction includes the checkpoint, so the two never disagree."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """An export to a running Redis from start to end: the checks, following, and the cut-over."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 import time

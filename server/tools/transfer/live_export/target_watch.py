@@ -4,8 +4,6 @@ Invariant: a server has run at most as many write commands as the checkpoint exp
 written. The export raises that number in the checkpoint before, or together with, its own commands.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final, cast
