@@ -86,6 +86,24 @@ def test_other_regions_get_every_reply_through_the_failure_of_one_node(region, l
     assert [each for each in cluster.unknown if each[1][0] == "r1"] == []
 
 
+@pytest.mark.parametrize("seed", seed_range(sized(1, 2)))
+@pytest.mark.parametrize("one_way", sized([False], [False, True]))
+@pytest.mark.parametrize("sizes", sized([(1, 1, 1)], [(1, 1, 1), (3, 1, 1), (3, 3, 3)]))
+def test_a_third_region_relays_over_a_lost_link_before_clients_time_out(monkeypatch, sizes, one_way, seed):
+    monkeypatch.setattr(EngineDisk, "log_sizes", (1 << 20,))  # a relay needs the last seconds of the log
+    cluster = Served(sizes, seed)
+    cluster.start_clients()
+    cluster.wait(1 + cluster.random.random())
+    began = cluster.world.now
+    for pair in product(cluster.regions["r0"], cluster.regions["r1"]):
+        (cluster.network.cut_one_way if one_way else cluster.network.cut)(*pair)
+    cluster.wait(sized(8, 12))
+    assert cluster.longest_pause(began) < 5
+    cluster.finish()
+    cluster.check()
+    assert cluster.unknown == []
+
+
 @pytest.mark.parametrize("seed", seed_range(sized(1, 5)))
 @pytest.mark.parametrize("sizes", sized([(1, 1, 1)], [(1, 1, 1), (3, 3), (3, 3, 1)]))
 def test_a_failover_of_the_home_repeats_only_its_last_pops(sizes, seed):

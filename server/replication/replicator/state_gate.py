@@ -71,8 +71,11 @@ class StateGate:
         """Whether no message is deferred."""
         return not self._deferred
 
-    def admits(self, now: float, positions: Mapping[int, int]) -> bool:
-        """Whether states with these transaction positions may be joined. Call it repeatedly until they may."""
+    def admits(self, now: float, positions: Mapping[int, int], *, patient: bool = False) -> bool:
+        """Whether states with these transaction positions may be joined. Call it repeatedly until they may.
+
+        A `patient` caller only has stalled logs backfilled, and never gives them up.
+        """
         if not (self.enabled and (stalls := self._stalls_of(now, positions))):
             return True
         own = self._membership.identity.region
@@ -83,9 +86,8 @@ class StateGate:
             if stall.request_at <= now:
                 stall.request_at = now + REPEAT_SECONDS
                 self._ask_peers({origin: positions[origin]}, remote_only=False)
-        unrelayed = self._membership.anywhere_sharded or self._membership.residency.active
-        patience = UNAVAILABLE_SHARDED_SECONDS if unrelayed else UNAVAILABLE_SECONDS
-        unavailable = all(now - stall.since >= patience for stall in stalls.values())
+        patience = UNAVAILABLE_SECONDS if self._membership.relays_logs else UNAVAILABLE_SHARDED_SECONDS
+        unavailable = not patient and all(now - stall.since >= patience for stall in stalls.values())
         if unavailable:
             self.waivers += 1
             self._partial_copies.note_ahead(now, positions)

@@ -190,6 +190,7 @@ class Inspector:
             **summarize(health["regions"], reports, last_heard, rules),
             "members": self._node.regions.shown(),
             **outage_fields(self._node.takeover, self._view(reports), self._expelled()),
+            "relays_logs": self._node.replicator.membership.relays_logs,
             "residency": self._node.residency_status(),
             "erasures": self._node.erasures.problems(),
             "operations": msgspec.to_builtins(_operations_in(reports)[0]),

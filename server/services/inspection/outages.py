@@ -52,6 +52,11 @@ def _serving(status: Any) -> set[str]:
     return {node["region"] for node in status["nodes"] if node["reachable"]}
 
 
+def _is_relayed(status: Any, region: str, home: str) -> bool:
+    linked = {(link["from"], link["to"]) for link in status["links"] if link["connected"]}
+    return status.get("relays_logs", False) and any({(region, via), (via, home)} <= linked for via in _serving(status))
+
+
 def stopped(status: Any) -> Iterator[Finding]:
     """What clients cannot do without a region that is down, cut off or without a quorum."""
     serving, lost = _serving(status), {each["region"]: each for each in status.get("outages", ())}
@@ -72,6 +77,7 @@ def stopped(status: Any) -> Iterator[Finding]:
     for home, names in status.get("homed_in", {}).items():
         nodes = [node for node in status["nodes"] if node["region"] == home and node["margins"]]
         cut = [x for x in status["links"] if x["to"] == home and x["from"] in serving and not x["connected"]]
+        cut = [link for link in cut if not _is_relayed(status, link["from"], home)]
         if nodes and all(node["margins"]["spare_replicas"] < 0 for node in nodes):
             advice = bring_back(status, ", ".join(nodes[0]["margins"]["absent_replicas"]))
             yield Finding(_stopped(names, serving, f"their home {home} has no quorum"), advice)

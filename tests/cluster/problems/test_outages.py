@@ -177,8 +177,13 @@ def test_a_lost_link(site, third):
         prepare(site, "us-0")
         site.asked = "eu-0"
         site.links.cut("eu-0", "us-0")
-        problem = site.see("stopped", "for the clients of eu, because they do not reach the home us")
-        assert problem["advice"] == "restore the network path between eu and us"
+        if third == "witness":
+            problem = site.see("stopped", "for the clients of eu, because they do not reach the home us")
+            assert problem["advice"] == "restore the network path between eu and us"
+        else:
+            eventually(lambda: "restore the network path between eu and us" in str(site.problems()), seconds=SECONDS)
+            assert serves(site)
+            assert not site.named("stopped")
         assert site.run("region", "take-over", "us").exit_code == 1
         assert normalize(site) == []
         eventually(lambda: serves(site), seconds=SECONDS)

@@ -61,6 +61,8 @@ class ModelDisk:
 class EngineDisk:
     """The engine on files in memory. Its limits are small, so that short runs fill tables and cut logs."""
 
+    log_sizes = 512, 4 << 10, 1 << 20
+
     def __init__(self, number: int, random: Random, durability: str) -> None:
         self.number = number
         self._random = random
@@ -73,7 +75,7 @@ class EngineDisk:
         self.next_crash: str | None = None  # "kill" or "power cut"; otherwise either
         self._memtable_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
         self._segment_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
-        self._log_keep_bytes = random.choice((512, 4 << 10, 1 << 20))
+        self._log_keep_bytes = random.choice(self.log_sizes)
 
     def open(self, now_ms: int) -> EngineStore:
         open_store = partial(

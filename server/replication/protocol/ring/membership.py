@@ -160,6 +160,11 @@ class Membership:
         return self._anywhere_sharded
 
     @property
+    def relays_logs(self) -> bool:
+        """Whether every region can relay every log."""
+        return not (self._anywhere_sharded or self.residency.active)
+
+    @property
     def placement(self) -> PlacementRule:
         """The rule that maps keys to partitions, in every region."""
         return self.database.placement if self.database is not None else WHOLE_KEY

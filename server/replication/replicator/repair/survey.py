@@ -64,14 +64,9 @@ class Survey:
         """The partitions that are yet to be compared, summed over the peers."""
         return sum(self.queue.pending().values()) + sum(map(len, self._repeats.values()))
 
-    @property
-    def _fetches_tails(self) -> bool:
-        """Whether the logs may not bring the last writes of a retired origin."""
-        return self._membership.anywhere_sharded or self._membership.residency.active
-
     def missing_tails(self) -> list[str]:
         """The nodes, as REGION/NODE, whose retired origins have writes that this node lacks and has to survey for."""
-        if not (self._fetches_tails and self._membership.stores and (behind := self.left_behind())):
+        if self._membership.relays_logs or not (self._membership.stores and (behind := self.left_behind())):
             return []
         names: dict[int, tuple[str, str]] = {}
         with suppress(StorageError):  # a failed store must still report
@@ -87,7 +82,7 @@ class Survey:
         membership, rings = self._membership, self._membership.rings()
         # Where each holds everything, neighbours relay what others have more.
         needed = self.patched or (restricted and not membership.anywhere_sharded)
-        needed = needed or (self._fetches_tails and self._lags(now))
+        needed = needed or (not self._membership.relays_logs and self._lags(now))
         is_pending = self.patched and membership.stores
         self._overdue_at = min(self._overdue_at, now + self._patience) if is_pending else math.inf
         self.is_overdue = self._overdue_at <= now and all(ring.target is None for ring in rings.values())

@@ -31,6 +31,7 @@ from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.messages import Forward
 from everwrite.server.replication.protocol.wire.request_flags import BLOCKING, CONTEXT, LEADERLESS, RELAY
 from everwrite.server.replication.protocol.wire.request_kinds import AT_HOME
+from everwrite.server.requests.homes.forwarding.entries import HomeEntries
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
 from everwrite.server.requests.homes.forwarding.leaders import HomeLeaders
 from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_effect
@@ -41,6 +42,7 @@ from everwrite.server.requests.homes.forwarding.messages import (
     Leader,
     Look,
     Origin,
+    Relay,
     Request,
     Result,
     Run,
@@ -53,7 +55,7 @@ from everwrite.server.requests.homes.homes import Homes, refused
 from everwrite.server.requests.homes.moves import Move, is_order
 from everwrite.server.requests.homes.order_table import HERE
 from everwrite.server.requests.rpc.error_replies import error_reply
-from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, no_answer, seconds_until
+from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, Outcome, no_answer, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -66,8 +68,6 @@ __all__ = ["HomeForwarder"]
 ANSWER_SECONDS: Final = 2.0
 # A command that may have run is given up when its home has not answered for so long. It outlasts a failover.
 ASKED_SECONDS: Final = 12.0
-# After an unanswered request, further ones enter the home through another node for so long.
-RELAYED_SECONDS: Final = 30.0
 # How often a reply that waits for the home's log checks on the home.
 RECHECK_SECONDS: Final = 1.0
 SEARCH_SECONDS: Final = 0.1
@@ -101,7 +101,7 @@ class _Shipment:
 
 
 class HomeForwarder:
-    """Forwards by the table of `homes`, except to a region that is `tunnelled` through Kafka.
+    """Forwards by the table of `homes`.
 
     No node's clock is behind `earliest_ms()`, in Unix milliseconds. `is_served()`: whether all nodes serve `AT_HOME`.
     """
@@ -113,8 +113,8 @@ class HomeForwarder:
         homes: Homes,
         logs: RegionLogs,
         remote: Remote,
+        entries: HomeEntries,
         *,
-        tunnelled: Callable[[str], bool],
         earliest_ms: Callable[[], int],
         is_served: Callable[[], bool],
     ) -> None:
@@ -126,12 +126,10 @@ class HomeForwarder:
         self.leaders = HomeLeaders()
         self.is_enabled, self._is_served = False, is_served
         self._store, self._frontend, self._homes, self._table = store, frontend, homes, homes.table
-        self._logs, self._remote, self._tunnelled, self._earliest_ms = logs, remote, tunnelled, earliest_ms
+        self._logs, self._remote, self._entries, self._earliest_ms = logs, remote, entries, earliest_ms
         self._stand_in_pause = 0, -math.inf  # until a drain or restore with this epoch, or this time
         self._attempts = itertools.count(remote.request_base)
         self._settled: defaultdict[tuple[str, str], list[int]] = defaultdict(list)  # by region and node
-        self._turns: Counter[str] = Counter()  # by region, how often the node that takes its requests has failed
-        self._relayed_until = defaultdict[str, float](lambda: -math.inf)
         self._keeps_up_until: dict[str, float] = {}
         self._lags: dict[str, str] = {}  # by home, which log its last attempt has waited for
         self._routes: tuple[object, ...] = ()
@@ -173,22 +171,23 @@ class HomeForwarder:
 
     async def _ask(self, home: str, request: Request, seconds: float = ANSWER_SECONDS) -> Result | None:
         """The home's answer. None: there is none, and it may have acted on the request."""
-        nodes, turn = () if self._tunnelled(home) else self._homes.regions().get(home, ()), self._turns[home]
-        if nodes:
-            named, is_direct = f"{home}/{request.node}", trio.current_time() >= self._relayed_until[home]
-            entry = named if named in nodes and is_direct else nodes[turn % len(nodes)]
-            outcome = await self._remote.ask(entry, AT_HOME, msgspec.msgpack.encode(request), seconds)
+        outcome = Outcome(None, sent=False)
+        if (entry := self._entries.choose(trio.current_time(), home, request.node)) is not None:
+            payload = msgspec.msgpack.encode(request)
+            if entry.relays:
+                payload = msgspec.msgpack.encode(Relay(request.node, home, entry.turn, payload))
+            outcome = await self._remote.ask(entry.node, AT_HOME, payload, seconds)
             if outcome.data is not None:
                 result = RESULTS.decode(outcome.data)
                 if result.leaders is not None and self.leaders.learn(home, result.leaders):
-                    self._relayed_until[home] = -math.inf
+                    self._entries.recovered(home)
                     self._route()
                 return result
-            self._turns[home], self._relayed_until[home] = turn + 1, trio.current_time() + RELAYED_SECONDS
-        elif self.leaders.learn(home, ()):
+            self._entries.failed(trio.current_time(), home, entry)
+        if not self._entries.nodes_of(home) and self.leaders.learn(home, ()):
             self._lags.pop(home, None)
             self._route()
-        return _NOT_RUN if isinstance(request, Run) and not (nodes and outcome.sent) else None
+        return _NOT_RUN if isinstance(request, Run) and not outcome.sent else None
 
     def pause_stand_in(self, until: Move, seconds: float) -> None:
         """Hold the writes for this region's stand-in until this move or a newer one applies, at most for `seconds`."""
@@ -214,7 +213,7 @@ class HomeForwarder:
             why = "no node of this region can run the write"
         elif home == self._table.region:
             why = self._table.obstacle(keys)
-        elif self._tunnelled(home):
+        elif self._entries.tunnelled(home):
             return refused(
                 f"a write needs a direct link to the home region of the key, but this node reaches {home} through "
                 f"Kafka; nothing was done: write it in {home}{'' if owner else ', or set ordering = local'} "
@@ -234,7 +233,7 @@ class HomeForwarder:
         # An order row is about to be made or moved, unless its node has yet to be confirmed.
         is_placed = home == self._table.region and not self._homes.home_of_all(keys) and self._table.confirmed
         fails_over = is_placed or any(move.voters for move in rows)
-        may_pass = (fails_over or home in self._lags or self.is_paused(home)) and not self._tunnelled(home)
+        may_pass = (fails_over or home in self._lags or self.is_paused(home)) and not self._entries.tunnelled(home)
         return error_reply(self.failure(keys)), may_pass
 
     def check_residency(self, home: str, keys: Sequence[bytes]) -> None:
@@ -406,7 +405,7 @@ class HomeForwarder:
         settled, self._settled[home, leader.node] = self._settled[home, leader.node], []
         run = Run(
             leader.node, shipment.attempt, self._table.region, shipment.level, self.origin_for(home), work, after, held,
-            settled,
+            settled, 0 if leader.tenure else leader.origin,
         )  # fmt: skip
         result = await self._ask(home, run, min(ANSWER_SECONDS, seconds_until(shipment.deadline)))
         if result is None or result.status is Status.RUNNING:

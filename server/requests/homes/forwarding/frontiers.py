@@ -78,6 +78,11 @@ class RegionLogs:
         remote.instant_servers[FRONTIER] = self._serve_frontier
         remote.servers[REACH] = self._serve_reach
 
+    @property
+    def origin(self) -> int:
+        """That of this node's writes."""
+        return self._store.origin
+
     def own(self) -> Frontier:
         """What this node has."""
         others, origin = dict(self._store.applied), self._store.origin

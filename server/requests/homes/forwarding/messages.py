@@ -9,7 +9,8 @@ from everwrite.server.replication.protocol.wire.messages import Forward
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier
 
 __all__ = [
-    "REQUESTS", "RESULTS", "Acks", "Inquiry", "Leader", "Look", "Origin", "Request", "Result", "Run", "Status", "Wait",
+    "REQUESTS", "RESULTS", "Acks", "Inquiry", "Leader", "Look", "Origin", "Relay", "Request", "Result", "Run", "Status",
+    "Wait",
 ]  # fmt: skip
 
 
@@ -28,7 +29,7 @@ class Leader(msgspec.Struct, array_like=True, frozen=True):
     """A node that runs commands in its region."""
 
     node: str
-    origin: int
+    origin: int  # 0: unknown
     tenure: int  # the start of its newest one; 0: the region has no leases, so its replies are not recorded
     bits: int  # the region has 2 ** bits partitions
     partitions: bytes  # a bitmap
@@ -55,6 +56,7 @@ class Run(Request, frozen=True, tag=2):
     after: Frontier  # the home needs these writes first
     held: dict[int, int] | None  # what the client's region has; None: run it however far behind that is
     settled: list[int]  # earlier attempts whose results have arrived
+    writer: int = 0  # without a tenure: the `Leader.origin` in whose log the sender would look for its effect
 
 
 class Inquiry(Request, frozen=True, tag=3):
@@ -85,6 +87,14 @@ class Acks(Request, frozen=True, tag=5):
     regions: int
 
 
+class Relay(Request, frozen=True, tag=6):
+    """Asks a node of a third region to pass an encoded request for `node` on to its home."""
+
+    home: str
+    turn: int  # as in `Entry`
+    request: bytes
+
+
 class Status(IntEnum):
     """What has become of an attempt."""
 
@@ -109,5 +119,5 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
     by_index: dict[int, bytes] = {}
 
 
-REQUESTS: Final = msgspec.msgpack.Decoder(Look | Run | Inquiry | Wait | Acks)
+REQUESTS: Final = msgspec.msgpack.Decoder(Look | Run | Inquiry | Wait | Acks | Relay)
 RESULTS: Final = msgspec.msgpack.Decoder(Result)

@@ -23,6 +23,7 @@ from everwrite.server.requests.homes.forwarding.messages import (
     Acks,
     Inquiry,
     Leader,
+    Relay,
     Request,
     Result,
     Run,
@@ -30,9 +31,10 @@ from everwrite.server.requests.homes.forwarding.messages import (
     Wait,
 )
 from everwrite.server.requests.homes.forwarding.traces import trace_for
-from everwrite.server.requests.rpc.rpc import no_answer, seconds_until
+from everwrite.server.requests.rpc.rpc import no_answer, not_done, seconds_until
 
 if TYPE_CHECKING:
+    from everwrite.server.requests.homes.forwarding.entries import HomeEntries
     from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
     from everwrite.server.requests.homes.home_table import HomeTable
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -82,11 +84,12 @@ class HomeServer:
         remote: Remote,
         table: HomeTable,
         logs: RegionLogs,
+        entries: HomeEntries,
         recovery: ReplyRecovery | None,
         is_congested: Callable[[float, str], bool],
     ) -> None:
         self._frontend, self._coordination, self._remote, self._table = frontend, coordination, remote, table
-        self._logs, self._recovery, self._is_congested = logs, recovery, is_congested
+        self._logs, self._entries, self._recovery, self._is_congested = logs, entries, recovery, is_congested
         self._attempts: dict[int, _Attempt] = {}
         self._waits: dict[tuple[int, int], int] = {}  # tokens by sender and number
         self._regions: dict[str, int] = {}  # numbers for the reactor
@@ -107,6 +110,11 @@ class HomeServer:
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         asked, deadline = REQUESTS.decode(payload), trio.current_time() + seconds * OWN_PART
+        if isinstance(asked, Relay):
+            node = self._entries.onward(asked.home, asked.node, asked.turn)
+            if node is not None and (answer := await self._call(node, asked.request, deadline)):
+                return answer
+            raise not_done(f"this node has no link to {asked.home}")
         if asked.node not in ("", self._coordination.node):
             return await self._pass_on(asked, payload, deadline)
         if isinstance(asked, Run):
@@ -124,14 +132,18 @@ class HomeServer:
         return msgspec.msgpack.encode(result)
 
     async def _pass_on(self, asked: Request, payload: bytes, deadline: float) -> bytes:
-        if asked.node in self._coordination.living_neighbours():
-            outcome = await self._remote.ask(asked.node, AT_HOME, payload, seconds_until(deadline))
-            if outcome.data is not None:
-                return outcome.data
-            if outcome.sent:
-                raise no_answer(writes=True)
+        is_alive = asked.node in self._coordination.living_neighbours()
+        if is_alive and (answer := await self._call(asked.node, payload, deadline)):
+            return answer
         result = await self._recover(asked, deadline) if isinstance(asked, Inquiry) else self._not_run()
         return msgspec.msgpack.encode(result)
+
+    async def _call(self, node: str, payload: bytes, deadline: float) -> bytes | None:
+        """A node's answer; None if it has not taken the request. Raises `WriteTimeout`."""
+        outcome = await self._remote.ask(node, AT_HOME, payload, seconds_until(deadline))
+        if outcome.data is None and outcome.sent:
+            raise no_answer(writes=True)
+        return outcome.data
 
     def _not_run(self) -> Result:
         return Result(Status.NOT_RUN, leaders=self._leaders())
@@ -141,7 +153,8 @@ class HomeServer:
         count, bits = coordination.partitions, coordination.partition_bits
         if not shown.leased:
             shares = coordination.shares() or {coordination.node: frozenset(range(count))}
-            return [Leader(node, 0, 0, bits, bitmap_of(each, count)) for node, each in sorted(shares.items())]
+            origin = self._logs.origin if not self._coordination.living_neighbours() else 0
+            return [Leader(node, origin, 0, bits, bitmap_of(each, count)) for node, each in sorted(shares.items())]
         tenures = {node: (origin, start) for node, origin, start in shown.tenures}
         return [
             Leader(node, *tenures.get(node, (0, 0)), bits, mask.to_bytes((count + 7) // 8, "little"))
@@ -161,7 +174,7 @@ class HomeServer:
             return Result(Status.BEHIND, frontier=self._logs.own())
         if not await self._logs.reach(asked.after, level, deadline) or trio.current_time() > began + CONFIRM_SECONDS:
             return Result(Status.WAITED)
-        if asked.attempt in self._attempts or self._nursery is None:
+        if asked.attempt in self._attempts or self._nursery is None or asked.writer not in (0, self._logs.origin):
             return self._not_run()
         attempt = self._attempts[asked.attempt] = _Attempt(asked.region, level, began)
         if isinstance(asked.work, Forward):

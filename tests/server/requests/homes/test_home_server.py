@@ -17,7 +17,7 @@ OWN, WHOLE = Frontier({1: 10}), Frontier({1: 10, 2: 20})
 
 
 class Logs:
-    of_leaders = None
+    of_leaders, origin = None, 1
 
     def own(self):
         return OWN
@@ -37,7 +37,7 @@ async def run_command(*_):
 def test_a_reply_waits_for_a_silent_leader_only_if_that_has_other_keys(is_sharded):
     logs, remote = Logs(), SimpleNamespace(servers={SESSION: run_command})
     coordination = SimpleNamespace(node="n", holds_all_keys=not is_sharded)
-    server = HomeServer(None, coordination, remote, None, logs, None, lambda *_: False)
+    server = HomeServer(None, coordination, remote, None, logs, None, None, lambda *_: False)
 
     async def ask(request):
         result = RESULTS.decode(await remote.servers[AT_HOME](msgspec.msgpack.encode(request), 5))
