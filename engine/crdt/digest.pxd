@@ -14,7 +14,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector, vector_get
 from everwrite.crdt.state cimport (
-    KIND_ENDED,
+    KIND_ENDED, KIND_HIDDEN,
     SPACE_USER,
     Collection,
     Element,
@@ -105,7 +105,7 @@ cdef inline Sum element_item(const Element* element, int kind, Slice name) noexc
     """What a live element adds to its head's sum; 0 when nothing of it is alive, or it is hidden."""
     cdef DigestKey state
     cdef size_t i
-    if kind >= KIND_ENDED or not element_live(element):
+    if kind in (KIND_ENDED, KIND_HIDDEN) or not element_live(element):
         return no_sum()
     state.first = hash64(name, <uint64_t>0x8bb84b93962eacc9 + <uint64_t>kind)
     state.second = hash64(name, <uint64_t>0x4b33a62ed433d4a3 + <uint64_t>kind)
@@ -149,7 +149,7 @@ cdef inline Sum head_item(const Head* head, DigestKey state) noexcept nogil:
     if collections:
         for j in range(head.collection_count):
             held = &head.collections[j]
-            if held.count and held.kind < KIND_ENDED:
+            if held.count and held.kind not in (KIND_ENDED, KIND_HIDDEN):
                 # It decides which kind shows.
                 state = _absorb(state, TAG_KIND + held.kind * 256, held.newest.origin, held.newest.timestamp)
         state = _absorb(state, TAG_ELEMENTS, head.sum.low, head.sum.high)

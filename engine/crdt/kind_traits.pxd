@@ -52,7 +52,7 @@ cdef class KindFormat:
 cdef KindTraits TRAITS[256]                 # any byte is a valid index
 cdef void* DATA_TYPES[KIND_LAST + 1]        # each a `DataType`
 cdef int TYPE_KINDS                         # bit k: kind k is no part of another type
-
+cdef int SKETCH_KINDS                       # bit k: kind k names a `sketch`
 cdef int install_kinds(tuple kinds) except -1
 
 

@@ -28,7 +28,7 @@ cdef class KindFormat:
 
 cdef int install_kinds(tuple kinds) except -1:
     """The caller keeps them alive."""
-    global TYPE_KINDS
+    global SKETCH_KINDS, TYPE_KINDS
     if len(kinds) != KIND_LAST + 1 or len(kinds) > KINDS_MAX:
         raise ImportError(f"the table has {len(kinds)} kinds, which does not fit KIND_LAST or KINDS_MAX")
     cdef dict none = TRAITS[0]
@@ -40,4 +40,5 @@ cdef int install_kinds(tuple kinds) except -1:
         TRAITS[number], DATA_TYPES[number] = none | traits, <void*>each
         (<KindFormat?>each).kind = number
         TYPE_KINDS |= (not each.part_of) << number
+        SKETCH_KINDS |= bool(each.sketch) << number
     return 0

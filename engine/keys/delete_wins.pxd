@@ -14,7 +14,8 @@ from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport STAMP_YIELDS, Change
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport KIND_BLOOM, KIND_HYPERLOGLOG, YIELD_MARK, Head, Row, head_count
+from everwrite.crdt.kind_traits cimport SKETCH_KINDS
+from everwrite.crdt.state cimport YIELD_MARK, Head, Row, head_live_kinds
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
@@ -50,7 +51,7 @@ cdef inline bint may_yield(Keyspace keys) noexcept nogil:
 
 
 cdef inline bint has_shared_sketch(Keyspace keys) noexcept nogil:
-    return (head_count(&keys.head, KIND_HYPERLOGLOG) or head_count(&keys.head, KIND_BLOOM)) and may_yield(keys)
+    return head_live_kinds(&keys.head) & SKETCH_KINDS != 0 and may_yield(keys)
 
 
 # Drop a stable delete from the loaded head, as a compaction may have done on other replicas.

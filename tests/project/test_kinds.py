@@ -29,6 +29,12 @@ def test_few_files_compare_kinds():
     assert len(found) <= FILES_MAX, "use `TRAITS`, `DataType`, `types_with` or a `Form`:\n" + "\n".join(found)
 
 
+def test_no_range_of_kinds_ends_at_a_part():
+    # A new type gets the number after these two.
+    bound = re.compile(r"(?:(?<!<)<|>)=? (?:Kind\.)?KIND_(?:ENDED|HIDDEN)|range\(.*KIND_(?:ENDED|HIDDEN)")
+    assert not [path.name for path in sources(".pyx", ".pxd") if bound.search(path.read_text(encoding="utf-8"))]
+
+
 @pytest.mark.parametrize(
     "line",
     [

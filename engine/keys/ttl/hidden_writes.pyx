@@ -12,8 +12,8 @@ from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport join_rows, keep_total
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
 from everwrite.crdt.state cimport (
-    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_SET, KIND_STRING, ContextWalk, Element, ElementDot, Head, Row,
-    context_next, context_walk, earlier_total, element_add_dot, element_clear, element_decode, element_encode,
+    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING, ContextWalk, Element, ElementDot, Head,
+    Row, context_next, context_walk, earlier_total, element_add_dot, element_clear, element_decode, element_encode,
     element_free, element_has_increments, element_init, head_count, head_find, head_is_fold, head_live_kinds, rows_find,
 )
 from everwrite.crdt.ttl.lifetimes cimport outlasted_upto
@@ -29,13 +29,17 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status
 
 
+cdef inline bint _can_hide(int kind) noexcept nogil:
+    return KIND_SET <= kind <= KIND_LAST and kind not in (KIND_ENDED, KIND_HIDDEN)
+
+
 cdef class HiddenPart(DataType):
     """The row of KIND_HIDDEN in the table of kinds."""
 
     part_of, traits = KIND_STRING, "counters"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:
-        return name.size and KIND_SET <= name.data[0] < KIND_ENDED and element_name_fits(name.data[0], _own_name(name))
+        return name.size and _can_hide(name.data[0]) and element_name_fits(name.data[0], _own_name(name))
 
     cdef bint is_item(self, Slice name) noexcept nogil:
         return False
@@ -190,8 +194,9 @@ cdef int _split_kind(Keyspace keys, int kind, uint64_t cut) noexcept nogil:
 
 cdef int hide_writes(Keyspace keys, uint64_t cut) noexcept nogil:
     cdef int kind, status = Status.OK
-    for kind in range(KIND_SET, KIND_ENDED if cut and keys.head.collection_count else KIND_SET):
-        status = status or _split_kind(keys, kind, cut)
+    for kind in range(KIND_SET, KIND_LAST + 1 if cut and keys.head.collection_count else KIND_SET):
+        if _can_hide(kind):
+            status = status or _split_kind(keys, kind, cut)
     return status
 
 
@@ -238,7 +243,7 @@ cdef int _put_resets(Keyspace keys, int mask, uint64_t upto) noexcept nogil:
         row.is_hidden = False
         if _is_ended_total(&keys.head, &row, upto):
             status = status or put_u8(&keys.delta, PART_FLOORS) or put_floor_list(&keys.delta, &row, 1)
-    for kind in range(KIND_SET, KIND_HIDDEN + 1):
+    for kind in range(KIND_SET, KIND_LAST + 1):
         if status or not (mask >> kind & 1 and TRAITS[kind].counters):
             continue
         status = keys.walk_elements(kind, &walk)
