@@ -45,21 +45,8 @@ from everwrite.errors import WriteTimeout as WriteTimeout
 from everwrite.errors import WrongTypeError as WrongTypeError
 
 if TYPE_CHECKING:
-    from everwrite.api.basic_views import Counter as Counter
-    from everwrite.api.basic_views import MapView as MapView
-    from everwrite.api.basic_views import SetView as SetView
-    from everwrite.api.bloom_view import BloomFilter as BloomFilter
     from everwrite.api.embedded import Database as Database
     from everwrite.api.embedded import open as open
-    from everwrite.api.json_views import Document as Document
-    from everwrite.api.ordered_views import BoundedCounter as BoundedCounter
-    from everwrite.api.ordered_views import SequenceView as SequenceView
-    from everwrite.api.ordered_views import SortedSet as SortedSet
-    from everwrite.api.register_views import Flag as Flag
-    from everwrite.api.register_views import HyperLogLog as HyperLogLog
-    from everwrite.api.register_views import MaxRegister as MaxRegister
-    from everwrite.api.register_views import MinRegister as MinRegister
-    from everwrite.api.register_views import MultiRegister as MultiRegister
     from everwrite.api.snapshot import Snapshot as Snapshot
     from everwrite.client import AsyncClient as AsyncClient
     from everwrite.client import Client as Client
@@ -71,17 +58,25 @@ if TYPE_CHECKING:
     from everwrite.integrity.report import Report as Report
     from everwrite.reconcile import Reconciled as Reconciled
     from everwrite.reconcile import sync as sync
+    from everwrite.types.bloom.view import BloomFilter as BloomFilter
+    from everwrite.types.bounded_counters.view import BoundedCounter as BoundedCounter
+    from everwrite.types.hashes.view import MapView as MapView
+    from everwrite.types.hyperloglog.view import HyperLogLog as HyperLogLog
+    from everwrite.types.json.view import Document as Document
+    from everwrite.types.lists.view import SequenceView as SequenceView
+    from everwrite.types.registers.view import Flag as Flag
+    from everwrite.types.registers.view import MaxRegister as MaxRegister
+    from everwrite.types.registers.view import MinRegister as MinRegister
+    from everwrite.types.registers.view import MultiRegister as MultiRegister
+    from everwrite.types.sets.view import SetView as SetView
+    from everwrite.types.sorted_sets.view import SortedSet as SortedSet
+    from everwrite.types.strings.view import Counter as Counter
 
     __version__: str
 
 # Each is imported on its first use: a store needs no sockets, and a client no storage engine.
 _MODULES = {
-    "api.basic_views": ("Counter", "MapView", "SetView"),
-    "api.bloom_view": ("BloomFilter",),
     "api.embedded": ("Database", "open"),
-    "api.json_views": ("Document",),
-    "api.ordered_views": ("BoundedCounter", "SequenceView", "SortedSet"),
-    "api.register_views": ("Flag", "HyperLogLog", "MaxRegister", "MinRegister", "MultiRegister"),
     "api.snapshot": ("Snapshot",),
     "client": ("AsyncClient", "Client"),
     "crdt.stability": ("Stability",),
@@ -89,6 +84,16 @@ _MODULES = {
     "integrity.backup": ("BackupInfo", "restore"),
     "integrity.report": ("Damage", "Report"),
     "reconcile": ("Reconciled", "sync"),
+    "types.bloom.view": ("BloomFilter",),
+    "types.bounded_counters.view": ("BoundedCounter",),
+    "types.hashes.view": ("MapView",),
+    "types.hyperloglog.view": ("HyperLogLog",),
+    "types.json.view": ("Document",),
+    "types.lists.view": ("SequenceView",),
+    "types.registers.view": ("Flag", "MaxRegister", "MinRegister", "MultiRegister"),
+    "types.sets.view": ("SetView",),
+    "types.sorted_sets.view": ("SortedSet",),
+    "types.strings.view": ("Counter",),
 }
 
 # Type checkers go by the `as` of the imports instead.

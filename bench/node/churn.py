@@ -25,7 +25,7 @@ import redis
 
 from bench.harness.processes import running_lab
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import stream_access
+from everwrite.types.streams import stream_access
 from tests.cluster.processes import REGIONS, Lab
 from tests.reference.stream_groups import Stream
 from tests.support import native

@@ -5,17 +5,23 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from everwrite.api.basic_views import Counter, MapView, PagedItems, PagedValues, SetView
-from everwrite.api.bloom_view import BloomFilter
-from everwrite.api.ordered_views import BoundedCounter, SequenceView, SortedSet
-from everwrite.api.register_views import Flag, HyperLogLog, MaxRegister, MinRegister, MultiRegister
+from everwrite.api.views import PagedItems, PagedValues
 from everwrite.bindings import access, explain, siblings
 from everwrite.bindings.access import as_bytes
 from everwrite.crdt.version_vector import VersionVector
+from everwrite.types.bloom.view import BloomFilter
+from everwrite.types.bounded_counters.view import BoundedCounter
+from everwrite.types.hashes.view import MapView
+from everwrite.types.hyperloglog.view import HyperLogLog
+from everwrite.types.lists.view import SequenceView
+from everwrite.types.registers.view import Flag, MaxRegister, MinRegister, MultiRegister
+from everwrite.types.sets.view import SetView
+from everwrite.types.sorted_sets.view import SortedSet
+from everwrite.types.strings.view import Counter
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.api.json_views import Document
+    from everwrite.types.json.view import Document
 
 __all__ = ["Reads", "Views"]
 
@@ -88,7 +94,7 @@ class Views:
 
     def json(self, key: bytes) -> Document:
         """The JSON document at `key`; `set("$", value)` creates it."""
-        from everwrite.api.json_views import Document  # slow to load
+        from everwrite.types.json.view import Document  # slow to load
 
         return Document(self._store, as_bytes(key))
 

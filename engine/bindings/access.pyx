@@ -1,7 +1,7 @@
 """Python's way to the typed operations: bytes in, Python values out, committed on return.
 
 Each function takes the store's lock, runs one native operation, commits, and turns a status
-into an exception. `database` wraps them in mappings and handles.
+into an exception. So do those of each type's `NAME_access.pyx`.
 """
 
 from cpython.buffer cimport PyObject_CheckBuffer
@@ -46,6 +46,36 @@ cdef object copied_bytes(object value):
     hint = "encode text first, as in key.encode()" if isinstance(value, str) else 'write a number as b"%d" % number'
     advice = f": {hint}" if isinstance(value, (str, int)) else ""
     raise TypeError(f"keys, values and elements are bytes, not {type(value).__name__}{advice}")
+
+
+cdef list sliced(Store store, bytes key, int kind, index, bint remove, RangeReader read):
+    cdef Slice name = bytes_slice(key)
+    cdef Slice* slices = NULL
+    cdef int64_t count = 0
+    cdef size_t taken
+    cdef int status = Status.OK
+    cdef list found = []
+    with nogil:
+        store.lock()
+    try:
+        with nogil:
+            status = op_cardinality(store.keyspace, name, kind, &count)
+        if status >= 0:
+            found = read(store, key, range(*index.indices(count)), count, &status)
+        if status >= 0 and remove and found:
+            names = [each for each, _ in found]
+            slices = bytes_slices(names)
+            taken = len(names)
+            with nogil:
+                status = op_remove_elements(store.keyspace, name, kind, slices, taken, &count)
+    finally:
+        free(slices)
+        store.unlock()
+    if remove:
+        store.committer.checked_commit(status)
+    else:
+        store._check(status)
+    return found
 
 
 def as_bytes(value):

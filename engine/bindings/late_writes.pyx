@@ -16,7 +16,7 @@ from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buff
 from everwrite.util.status cimport Status
 
 from everwrite.bindings.contents import decoded_content
-from everwrite.bindings.json_access import Documents
+from everwrite.types.json.json_access import Documents
 from everwrite.types.json.json_text import dump_json
 
 

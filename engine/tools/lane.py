@@ -19,13 +19,15 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import contents, json_access, stream_access
+from everwrite.bindings import contents
 from everwrite.crdt.clock import merge
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import ConfigError
 from everwrite.fs.scratch_files import ScratchFiles
 from everwrite.replica.repair.read_repair import question_about
 from everwrite.types.content import NO_CONTENT, KeyContent
+from everwrite.types.json import json_access
+from everwrite.types.streams import stream_access
 from everwrite.types.table import KIND_NUMBERS, KINDS, types_with
 
 __all__ = ["Addition", "Part", "Shown", "additions", "beyond", "replay"]

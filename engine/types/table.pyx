@@ -30,6 +30,8 @@ EVENT_NAMES = tuple([kind.event_name or KIND_NAMES[kind.kind] for kind in KINDS]
 REDIS_NAMES = tuple([kind.redis_name or EVENT_NAMES[kind.kind] for kind in KINDS])
 KIND_NUMBERS = {name: number for number, name in enumerate(KIND_NAMES) if name}
 TYPE_NAMES = tuple(KIND_NUMBERS)[1:]
+# The NAME of each `everwrite.types.NAME`. The server has a type's commands in a folder of the same name.
+TYPE_FOLDERS = tuple(dict.fromkeys([type(kind).__module__.split(".")[2] for kind in KINDS if kind.name]))
 
 
 @cache

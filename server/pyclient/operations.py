@@ -1,20 +1,16 @@
 """The operations that clients, sessions and pipelines have."""
 
 from everwrite.client import commands
-from everwrite.client.basic_views import (
-    BloomFilter,
-    Counter,
-    Flag,
-    HyperLogLog,
-    Map,
-    MaxRegister,
-    MinRegister,
-    MultiRegister,
-    Set,
-)
-from everwrite.client.json_views import Document
 from everwrite.client.modes import Modal, Mode, operation
-from everwrite.client.ordered_views import SequenceView, SortedSet
+from everwrite.types.bloom.client import BloomFilter
+from everwrite.types.hashes.client import Map
+from everwrite.types.hyperloglog.client import HyperLogLog
+from everwrite.types.json.client import Document
+from everwrite.types.lists.client import SequenceView
+from everwrite.types.registers.client import Flag, MaxRegister, MinRegister, MultiRegister
+from everwrite.types.sets.client import Set
+from everwrite.types.sorted_sets.client import SortedSet
+from everwrite.types.strings.client import Counter
 
 __all__ = ["Operations"]
 

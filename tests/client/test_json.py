@@ -12,8 +12,8 @@ import pytest
 
 import everwrite
 from everwrite.client.commands import safety_of
-from everwrite.client.json_views import Document
 from everwrite.errors import JsonError, OverflowError, TooLargeError, WrongTypeError
+from everwrite.types.json.client import Document
 from tests.client.test_client import Twin
 from tests.support.serving import Serving, served
 from tests.support.stores import open_store

@@ -48,6 +48,13 @@ RANKS = {
     for rank, layer in enumerate(LAYERS)
     for name in layer.rpartition(".")[2].split("+")
 }
+# The interfaces in a type's folders belong to the layers that import them.
+INTERFACES = {
+    r"everwrite\.types\.\w+\.\w+_access": "everwrite.bindings",
+    r"everwrite\.types\.\w+\.view": "everwrite.api",
+    r"everwrite\.types\.\w+\.client": "everwrite.client",
+    r"everwrite\.server\.commands\.types\.\w+\.routes": "everwrite.server.services.web",
+}
 MODULES_PER_FOLDER_MAX = 40
 # `everwrite.Client` is a lazy re-export.
 EXCEPTIONS = {("everwrite", "everwrite.client")}
@@ -68,6 +75,7 @@ def imported(text, package):
 
 
 def rank(module):
+    module = next((layer for pattern, layer in INTERFACES.items() if re.fullmatch(pattern, module)), module)
     layer = ".".join(module.split(".")[: 4 if module.startswith("everwrite.server.") else 2])
     assert layer in RANKS, f"{module} belongs to no layer"
     return RANKS[layer]

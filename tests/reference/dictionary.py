@@ -12,8 +12,9 @@ from random import Random
 from typing import Any
 
 from everwrite.api.database import Database
-from everwrite.bindings import access, stream_access
+from everwrite.bindings import access
 from everwrite.documents import operations
+from everwrite.types.streams import stream_access
 from tests.reference.sketch import estimate, groups_of, union
 from tests.support import native
 from tests.support.documents import run, shown

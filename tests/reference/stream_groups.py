@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from everwrite.bindings import stream_access
-from everwrite.bindings.stream_access import MAX_ID, MIN_ID
 from everwrite.replica.store import Store
+from everwrite.types.streams import stream_access
+from everwrite.types.streams.stream_access import MAX_ID, MIN_ID
 from tests.support import native
 from tests.support.native import StreamSummary
 

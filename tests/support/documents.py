@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from everwrite.api.database import Database
-from everwrite.bindings.json_access import Documents, read_text
 from everwrite.documents.paths import compile_path
+from everwrite.types.json.json_access import Documents, read_text
 from everwrite.types.json.json_text import parse_json
 
 KEY = b"doc"

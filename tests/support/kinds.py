@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from everwrite.api.database import Database
-from everwrite.bindings import stream_access
 from everwrite.documents import operations
+from everwrite.types.streams import stream_access
 from tests.support import native
 from tests.support.documents import run, shown
 

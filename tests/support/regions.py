@@ -7,7 +7,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from everwrite.bindings import siblings, stream_access
+from everwrite.bindings import siblings
+from everwrite.types.streams import stream_access
 from tests.support import eventually
 from tests.support.differential import Error, Word, commands_of, decode
 from tests.support.serving import Peer, Serving, request, served

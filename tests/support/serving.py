@@ -15,7 +15,6 @@ from typing import Any
 import trio
 
 from everwrite.api.database import Database, open_database
-from everwrite.bindings.register_access import allow_redis_hash
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import Value, changed, check
@@ -60,6 +59,7 @@ from everwrite.server.services.admin.replication_commands import ReplicationComm
 from everwrite.server.services.admin.script_kills import ScriptKills
 from everwrite.server.services.conflicts.journal import Journal
 from everwrite.server.services.conflicts.resolvers import Resolvers
+from everwrite.types.hyperloglog.sketch_access import allow_redis_hash
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
 from tests.support.doubles.fake_ring import FakeRing

@@ -9,10 +9,10 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers import store_calls
 from everwrite.server.commands.handlers.rows import Native, Row
 from everwrite.server.commands.resp import dispatch
+from everwrite.server.commands.types.folders import type_modules
 
 __all__ = [
     "BY_NAME",
-    "FAMILIES",
     "GROUP_OF",
     "SUBCOMMANDS",
     "TABLE",
@@ -24,21 +24,9 @@ __all__ = [
     "with_stored_keys",
 ]
 
-# The modules of `commands` that have rows, each with the group that COMMAND DOCS names.
-FAMILIES: Final = {
-    "types.strings.rows": "string",
+# The modules of `commands` that have rows, each with the group that COMMAND DOCS names. Those of types set `GROUP`.
+_FAMILIES: Final = {
     "handlers.key_rows": "generic",
-    "types.hashes.rows": "hash",
-    "types.hashes.field_rows": "hash",
-    "types.sets.rows": "set",
-    "types.lists.rows": "list",
-    "types.sorted_sets.rows": "sorted-set",
-    "types.sorted_sets.geo_rows": "geo",
-    "types.strings.bitmap_rows": "bitmap",
-    "types.hyperloglog.rows": "hyperloglog",
-    "types.streams.rows": "stream",
-    "types.json.rows": "json",
-    "types.bloom.rows": "bf",
     "table.search": "search",
     "handlers.transaction_rows": "transactions",
     "handlers.blocking_rows": "blocking",
@@ -62,9 +50,8 @@ _NATIVE_MODULES: Final = {
 }
 
 
-def _rows_of(family: str) -> Iterator[Row]:
+def _rows_of(rows: Sequence[Row]) -> Iterator[Row]:
     """The rows of a family, and a HELP subcommand for each container that has none."""
-    rows: Sequence[Row] = importlib.import_module(f"everwrite.server.commands.{family}").ROWS
     yield from rows
     names = {row.name for row in rows}
     for row in rows:
@@ -87,7 +74,9 @@ def _handler_of(row: Row) -> object:
 
 
 def _load() -> dict[Row, str]:
-    found = {row: group for family, group in FAMILIES.items() for row in _rows_of(family)}
+    families = {module: module.GROUP for module in type_modules("rows.py", "*_rows.py")}
+    families |= {importlib.import_module(f"everwrite.server.commands.{name}"): _FAMILIES[name] for name in _FAMILIES}
+    found = {row: group for module, group in families.items() for row in _rows_of(module.ROWS)}
     # A family may add subcommands to a container of another.
     groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
     flags = {row.name: row.flags for row in groups}

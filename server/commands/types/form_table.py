@@ -7,32 +7,23 @@ from everwrite.server.commands.rdb import hyperloglog, payloads
 from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.commands.rdb.foreign_sketches import FOREIGN
 from everwrite.server.commands.rdb.values import Entry, Value
-from everwrite.server.commands.types.bloom.view import BloomView
+from everwrite.server.commands.types.folders import type_modules
 from everwrite.server.commands.types.forms import Form
-from everwrite.server.commands.types.hashes.form import HashForm
-from everwrite.server.commands.types.hyperloglog.form import SketchForm, restore_command
-from everwrite.server.commands.types.json.form import JsonForm
-from everwrite.server.commands.types.lists.form import ListForm
+from everwrite.server.commands.types.hyperloglog.form import restore_command
 from everwrite.server.commands.types.pages import View
-from everwrite.server.commands.types.sets.form import SetForm
-from everwrite.server.commands.types.sorted_sets.form import SortedSetForm
-from everwrite.server.commands.types.streams.form import StreamForm
-from everwrite.server.commands.types.strings.form import StringForm
 from everwrite.types.table import EVENT_NAMES, KIND_NUMBERS, REDIS_NAMES, TYPE_NAMES
 
-# One for each type of Redis.
-TYPES: Final[tuple[Form[Any], ...]] = (
-    StringForm(),
-    HashForm(),
-    SetForm(),
-    SortedSetForm(),
-    ListForm(),
-    StreamForm(),
-    JsonForm(),
-)
-BY_NAME: Final = {each.name: each for each in TYPES}
-BY_KIND: Final = {kind: each for each in (*TYPES, SketchForm()) for kind in each.kinds}
-VIEWS: Final[dict[str, View]] = {**BY_KIND, "bloom": BloomView()}
+_VIEWS: Final = [
+    each()
+    for module in type_modules("form.py", "view.py")
+    for each in vars(module).values()
+    if isinstance(each, type) and issubclass(each, View) and each.__module__ == module.__name__
+]
+VIEWS: Final = {kind: view for view in _VIEWS for kind in view.kinds}
+BY_KIND: Final[dict[str, Form[Any]]] = {kind: view for kind, view in VIEWS.items() if isinstance(view, Form)}
+# One for each type of Redis. A form that inherits its name is a variant of another.
+BY_NAME: Final = {form.name: form for form in BY_KIND.values() if "name" in vars(type(form))}
+TYPES: Final = tuple(BY_NAME.values())
 # By a type's name in the feed. An export reads a type without a form as the one that TYPE names, if that has one.
 BY_EVENT: Final = {
     EVENT_NAMES[KIND_NUMBERS[kind]]: BY_KIND.get(kind) or BY_NAME.get(REDIS_NAMES[KIND_NUMBERS[kind]].encode())

@@ -61,7 +61,6 @@ class Form[V](View):
     """A value is a `holder` of `rdb.values`. A type needs `parse`, `write`, `footprint` and `edits`."""
 
     name: bytes  # the reply of TYPE
-    kinds: tuple[str, ...]  # the engine's types that its commands read
     holder: type[V]
     whole: tuple[bytes | None, ...]  # the command that reads a value, with None for the key
     size_command = b"EXISTS"  # counts the elements; with it, a type needs the methods from `length` to `look_up`

@@ -60,6 +60,7 @@ class Page:
 class View:
     """How a type is shown. A type without one is shown by its value in `why`."""
 
+    kinds: tuple[str, ...]  # the engine's types that its commands read
     # The commands that `page` runs, with None for the key. A user sees pages with the right to the first one.
     page_commands: tuple[tuple[bytes | None, ...], ...] = ()
 

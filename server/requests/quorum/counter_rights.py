@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from everwrite.bindings.ordered_access import bounded_keys, bounded_reclaim
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.types.bounded_counters.bounded_commands import (
     Want,
@@ -27,6 +26,7 @@ from everwrite.server.commands.types.bounded_counters.bounded_commands import (
     rights_wanted,
 )
 from everwrite.server.replication.protocol.wire.request_kinds import RIGHTS
+from everwrite.types.bounded_counters.bounded_access import bounded_keys, bounded_reclaim
 from everwrite.types.table import types_with
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from functools import partial
 
 import trio
 
-from everwrite.bindings import register_access, siblings, stream_access
+from everwrite.bindings import siblings
 from everwrite.errors import StorageError
 from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.process.memory_shares import memory_shares
@@ -23,6 +23,8 @@ from everwrite.server.runtime.subsystems.peering import Peering
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.control import Control
 from everwrite.server.services.admin.pubsub_hooks import add_pubsub
+from everwrite.types.hyperloglog import sketch_access
+from everwrite.types.streams import stream_access
 from everwrite.util.resources import memory_capacity
 
 __all__ = ["RedisServer", "home_table_of"]
@@ -119,7 +121,7 @@ class RedisServer:
         self.access.directory.keeps_histories = version.release >= Release(0, 7)
         hashes = "everwrite,redis" if version.has_old_sketches else "redis,everwrite"
         if self._hash_fields.get("hyperloglog_hashes") != hashes:
-            register_access.allow_redis_hash(self.store, by_default=not version.has_old_sketches)
+            sketch_access.allow_redis_hash(self.store, by_default=not version.has_old_sketches)
             self._hash_fields["hyperloglog_hashes"] = hashes
 
     def _known_stores(self) -> dict[str, str]:

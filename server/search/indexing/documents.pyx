@@ -20,8 +20,8 @@ from everwrite.types.hashes.field_ttls cimport load_live_field, op_field_deadlin
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, slice_compare
 
-from everwrite.bindings.json_access import read_text
 from everwrite.errors import TooLargeError
+from everwrite.types.json.json_access import read_text
 
 __all__ = [
     "AWAITED", "BACKLOG", "RECENT", "ChangedKeys", "json_text", "key_page", "load_hashes", "read_hash", "stamp_of",

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from everwrite.bindings.json_access import Documents
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix, reserved_range_end
 from everwrite.documents.resumable_view import ResumableView
 from everwrite.documents.walks import values_at
@@ -18,6 +17,7 @@ from everwrite.server.search.indexing.index import INDEXED_BYTES_MAX, NO_STAMP, 
 from everwrite.server.search.schema.definitions import DEFINITION_BYTES_MAX, Definition, json_path
 from everwrite.server.search.steps import Allowance, Steps
 from everwrite.server.search.values import size_of
+from everwrite.types.json.json_access import Documents
 from everwrite.types.json.json_text import dump_json
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.bindings.discarded import take_notes
-from everwrite.bindings.json_access import Documents, read_text
 from everwrite.documents import operations
 from everwrite.documents.paths import compile_path
+from everwrite.types.json.json_access import Documents, read_text
 from everwrite.types.json.json_text import parse_json
 from everwrite.types.json.json_view import location_of
 from tests.reference import json_model

@@ -9,8 +9,8 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.bindings.discarded import take_notes
-from everwrite.bindings.json_access import read_text
 from everwrite.documents.operations import append, clear, delete, increment, insert, merge, multiply, pop, put
+from everwrite.types.json.json_access import read_text
 from everwrite.types.json.json_text import parse_json
 from tests.support.documents import KEY, run, shown
 from tests.support.native import keep_notes

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from everwrite.api.database import Database
-from everwrite.bindings.json_access import Documents
 from everwrite.documents.operations import array_lengths, get, insert, merge, pop, put, trim, types
 from everwrite.documents.paths import compile_path
 from everwrite.errors import JsonError, TooLargeError
+from everwrite.types.json.json_access import Documents
 from everwrite.types.json.json_text import parse_json
 from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
 from tests.support.sampling import FIRST_SEED, sized

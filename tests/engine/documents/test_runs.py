@@ -11,10 +11,10 @@ import pytest
 from everwrite.api.database import Database
 from everwrite.bindings.contents import add_content
 from everwrite.bindings.discarded import take_notes
-from everwrite.bindings.json_access import read_text
 from everwrite.documents.operations import append, clear, delete, increment, insert, pop, put, trim
 from everwrite.errors import JsonError, TooLargeError
 from everwrite.server.commands.handlers.internal.loading import content_pages
+from everwrite.types.json.json_access import read_text
 from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
 from tests.support.native import copy_key, keep_notes
 from tests.support.sampling import seeds, sized

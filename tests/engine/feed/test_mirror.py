@@ -5,8 +5,9 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from everwrite.bindings import access, stream_access
+from everwrite.bindings import access
 from everwrite.errors import EverwriteError
+from everwrite.types.streams import stream_access
 from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.mirror import Mirror

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import stream_access
 from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.errors import NotAnIntegerError
 from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.types.streams import stream_access
 from tests.support import native
 from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds

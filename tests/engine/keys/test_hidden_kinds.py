@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.api.database import Database
-from everwrite.bindings import stream_access
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import Discarded, take_notes
 from everwrite.errors import ProtocolError
+from everwrite.types.streams import stream_access
 from tests.engine.bindings.test_siblings import exchange, stores
 from tests.support import native
 from tests.support.sampling import examples

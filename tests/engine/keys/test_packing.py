@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.bindings.json_access import Documents
 from everwrite.errors import ConfigError
 from everwrite.storage import manifest
 from everwrite.tools.doctor import salvage
+from everwrite.types.json.json_access import Documents
 from tests.support.documents import shown, write_text
 from tests.support.kinds import SAMPLES
 from tests.support.stores import collect_garbage, exchange, join_state, open_store

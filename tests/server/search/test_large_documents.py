@@ -5,13 +5,13 @@ import json
 import pytest
 
 from everwrite.bindings import access
-from everwrite.bindings.json_access import Documents
 from everwrite.documents.paths import compile_path
 from everwrite.documents.resumable_view import ResumableView
 from everwrite.documents.walks import values_at
 from everwrite.server.search.indexing import source
 from everwrite.server.search.indexing.index import TOO_LARGE
 from everwrite.server.search.steps import Allowance
+from everwrite.types.json.json_access import Documents
 from tests.support.documents import write_text
 from tests.support.search import finish
 

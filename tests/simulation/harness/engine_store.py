@@ -9,11 +9,16 @@ from typing import Any, Literal
 
 from everwrite.api.database import Database
 from everwrite.api.expiry import reap_stable
-from everwrite.bindings import access, ordered_access, rank_access, register_access
+from everwrite.bindings import access
 from everwrite.crdt.batch import decode_batch
 from everwrite.crdt.clock import merge
 from everwrite.errors import InsufficientRightsError, NotAnIntegerError, OverflowError, WrongTypeError
 from everwrite.reconcile import Initiator, Responder
+from everwrite.types.bounded_counters import bounded_access
+from everwrite.types.hyperloglog import sketch_access
+from everwrite.types.lists import sequence_access
+from everwrite.types.registers import register_access
+from everwrite.types.sorted_sets import sorted_set_access
 from everwrite.types.table import KIND_NUMBERS
 from tests.reference.model import KeyState
 from tests.reference.model_store import USER
@@ -142,7 +147,7 @@ class EngineStore:
             case Verb.MIN_UPDATE:
                 return register_access.extreme_update(database, key, "min", request.amount)
             case Verb.SKETCH_ADD:
-                return int(register_access.sketch_add(database, key, request.names))
+                return int(sketch_access.sketch_add(database, key, request.names))
             case _:
                 return execute_ordered(database, request)
 
@@ -220,30 +225,30 @@ def execute_ordered(database: Database, request: Request) -> Reply:
     match request.verb:
         case Verb.SCORE_SET:
             scores = dict(zip(request.names, map(score_of, values), strict=True))
-            return ordered_access.sorted_set_add(database, key, scores)[0]
+            return sorted_set_access.sorted_set_add(database, key, scores)[0]
         case Verb.SCORE_INCREMENT:
-            return ordered_access.sorted_set_increment(database, key, request.names[0], amount * QUARTER)
+            return sorted_set_access.sorted_set_increment(database, key, request.names[0], amount * QUARTER)
         case Verb.SCORE_REMOVE:
             return access.remove_elements(database, key, "sorted set", request.names)
         case Verb.SCORE_POP:
-            popped = rank_access.sorted_set_at(database, key, 0, amount < 0, True)
+            popped = sorted_set_access.sorted_set_at(database, key, 0, amount < 0, True)
             return popped[0] if popped else None
         case Verb.BOUNDED_INCREMENT:
-            return ordered_access.bounded_increment(database, key, int(values[0]), amount)
+            return bounded_access.bounded_increment(database, key, int(values[0]), amount)
         case Verb.BOUNDED_DECREMENT:
-            return ordered_access.bounded_decrement(database, key, amount)
+            return bounded_access.bounded_decrement(database, key, amount)
         case Verb.BOUNDED_TRANSFER:
-            ordered_access.bounded_transfer(database, key, int(request.names[0]), amount)
+            bounded_access.bounded_transfer(database, key, int(request.names[0]), amount)
             return None
         case Verb.ITEM_INSERT:
-            made = ordered_access.sequence_insert(database, key, values, amount)
-            assert [ordered_access.sequence_get(database, key, name) for name in made] == list(values)
+            made = sequence_access.sequence_insert(database, key, values, amount)
+            assert [sequence_access.sequence_get(database, key, name) for name in made] == list(values)
             return None
         case Verb.ITEM_REMOVE:
-            removed = ordered_access.sequence_pop(database, key, amount, False)
+            removed = sequence_access.sequence_pop(database, key, amount, False)
             return None if removed is None else removed[1]
         case Verb.ITEM_SET:
-            return int(ordered_access.sequence_set_at(database, key, amount, False, values[0]))
+            return int(sequence_access.sequence_set_at(database, key, amount, False, values[0]))
         case verb:
             raise AssertionError(f"{verb} is unknown")
 
@@ -259,7 +264,7 @@ def show_scores(database: Database, key: bytes) -> tuple[tuple[bytes, float], ..
 
 
 def show_rights(database: Database, key: bytes) -> tuple[int, int, tuple[tuple[int, int], ...]]:
-    state = ordered_access.bounded_state(database, key)
+    state = bounded_access.bounded_state(database, key)
     assert state is not None
     return state[0], state[1], tuple(state[2].items())
 
@@ -305,7 +310,7 @@ SHOWN: dict[str, Callable[[Database, bytes], Shown]] = {
     "flag": register_access.flag_enabled,
     "max": lambda database, key: show_extreme(database, key, "max"),
     "min": lambda database, key: show_extreme(database, key, "min"),
-    "hyperloglog": lambda database, key: register_access.sketch_count(database, [key]),
+    "hyperloglog": lambda database, key: sketch_access.sketch_count(database, [key]),
     "sorted set": show_scores,
     "bounded counter": show_rights,
     "sequence": show_items,

@@ -1,4 +1,4 @@
-"""Writes to streams, and their summaries and group records. `everwrite.bindings.stream_access` describes IDs."""
+"""Writes to streams, and their summaries and group records. `everwrite.types.streams.stream_access` describes IDs."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
@@ -20,7 +20,7 @@ from everwrite.util._native cimport (
 from collections import namedtuple
 
 from everwrite.bindings.postponed_writes import repeats_postponed
-from everwrite.bindings.stream_access import MIN_ID
+from everwrite.types.streams.stream_access import MIN_ID
 
 StreamSummary = namedtuple("StreamSummary", "length added last max_deleted writers", module=__name__)
 StreamWriter = namedtuple("StreamWriter", "id first last gap_start gap_end", module=__name__)

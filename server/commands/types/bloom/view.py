@@ -7,6 +7,7 @@ from everwrite.server.commands.types.pages import Page, PageReader, View
 class BloomView(View):
     """A filter has no items to list, so it is shown by its BF.INFO."""
 
+    kinds = ("bloom",)
     page_commands = ((b"BF.INFO", None),)
 
     async def page(self, reader: PageReader, position: bytes) -> Page:

@@ -39,6 +39,7 @@ def _change_fields_events(command: Executed) -> list[Event]:
     return [("h", name, command.keys[0]) for name in names]
 
 
+GROUP = "hash"
 ROWS: tuple[Row, ...] = (
     Row("hincrbyfloat", 4, "write denyoom fast", "@hash", "2.6.0", "Add a float to a counter in a hash",
         syntax="key field amount", keys=(key(1, "RW access update"),), run=_RUN, merge=merges.FLOATS_ADD),

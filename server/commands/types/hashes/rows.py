@@ -9,6 +9,7 @@ from everwrite.server.commands.types.sets.rows import SAMPLED, SCANNED
 
 _RUN: Final = Native("collection_commands")
 
+GROUP = "hash"
 ROWS: tuple[Row, ...] = (
     Row("hget", 3, "readonly fast cacheable", "@hash", "2.0.0", "Get the value of a field", syntax="key field",
         keys=(key(1, "RO access"),), run=_RUN),

@@ -9,6 +9,7 @@ _OWN_TYPE: Final = "A sketch is not a string: TYPE says hyperloglog, and string 
 _RUN: Final = Native("sketch_commands")
 _SKETCHES: Final = Merge(Outcome.COMMUTES, "The sketches of all regions unite.")
 
+GROUP = "hyperloglog"
 ROWS: tuple[Row, ...] = (
     Row("pfadd", -2, "write denyoom fast quiet_at_zero", "@hyperloglog", "2.8.9", "Add items to a HyperLogLog",
         syntax="key [element...]", keys=(key(1, "RW insert"),), run=_RUN, merge=_SKETCHES,

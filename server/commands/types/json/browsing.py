@@ -6,9 +6,9 @@ from typing import Annotated, Final
 
 import msgspec
 
-from everwrite.bindings.json_access import Documents
 from everwrite.errors import ConfigError
 from everwrite.server.commands.types.pages import PAGE_BYTES, PAGE_ROWS, Page, PageReader, text_page
+from everwrite.types.json.json_access import Documents
 from everwrite.types.json.json_view import JsonNode, JsonView
 
 __all__ = ["browse"]

@@ -9,11 +9,11 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Final
 
 from everwrite import errors
-from everwrite.bindings.json_access import Documents
 from everwrite.documents import operations
 from everwrite.documents.paths import Path, compile_path
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, word, wrong_arity
 from everwrite.server.commands.types.json.json_replies import Layout, as_number, as_resp, expanded, stored_bytes
+from everwrite.types.json.json_access import Documents
 from everwrite.types.json.json_text import dump_json, parse_json, parse_json_items
 
 if TYPE_CHECKING:

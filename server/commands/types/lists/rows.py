@@ -23,6 +23,7 @@ def item_move_events(command: Executed) -> list[Event]:
     return [("l", f"{sides[1][0]}push", command.keys[1]), ("l", f"{sides[0][0]}pop", command.keys[0])]
 
 
+GROUP = "list"
 ROWS: tuple[Row, ...] = (
     Row("lpush", -3, "write denyoom fast", "@list", "1.0.0", "Prepend items to a list", syntax="key element...",
         keys=_PUSH, run=_RUN, merge=_PUSHES),

@@ -22,6 +22,7 @@ def _move_member_events(command: Executed) -> list[Event]:
     return [("s", "srem", command.keys[0]), ("s", "sadd", command.keys[1])]
 
 
+GROUP = "set"
 ROWS: tuple[Row, ...] = (
     Row("smembers", 2, "readonly cacheable", "@set", "1.0.0", "Get all members of a set", syntax="key",
         keys=(key(1, "RO access"),), run=_RUN),

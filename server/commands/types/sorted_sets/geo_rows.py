@@ -16,6 +16,7 @@ _SHAPE: Final = (
 _DETAILS: Final = "[WITHCOORD] [WITHDIST] [WITHHASH]"
 _AROUND: Final = f"radius (M|KM|FT|MI) {_DETAILS} {_NEAREST}"
 
+GROUP = "geo"
 ROWS: tuple[Row, ...] = (
     Row("geoadd", -5, "write denyoom", "@geo", "3.2.0", "Add members with their positions",
         syntax="key [NX|XX] [CH] (longitude latitude member)...", keys=(key(1, "RW update"),), run=GEO,

@@ -25,6 +25,7 @@ def _add_scored_events(command: Executed) -> list[Event]:
     return [("z", "zadd" if command.reply.startswith(b":") else "zincr", command.keys[0])]
 
 
+GROUP = "sorted-set"
 ROWS: tuple[Row, ...] = (
     Row("zadd", -4, "write denyoom fast", "@sortedset", "1.2.0", "Add members to a sorted set, or change their scores",
         syntax="key [NX|XX] [GT|LT] [CH] [INCR] (score member)...", keys=(key(1, "RW update"),), run=NATIVE,

@@ -21,6 +21,7 @@ _DELETES: Final = merges.REMOVES_SEEN.but(
 _REMOVES_READER: Final = Merge(Outcome.COMMUTES, "A concurrent read or claim keeps the group or consumer.")
 _CLAIMS_MERGE: Final = Merge(Outcome.RACE, "Two regions can claim an entry; the newest claim names the owner.")
 
+GROUP = "stream"
 ROWS: tuple[Row, ...] = (
     Row("xadd", -5, "write denyoom fast atomic", "@stream", "5.0.0", "Append an entry to a stream",
         syntax=f"key [NOMKSTREAM] {_REFERENCES} [IDMPAUTO producer|IDMP producer message] [{_TRIM}] "

@@ -10,6 +10,7 @@ from everwrite.server.commands.types.strings.rows import SIZE_LIMIT
 _RUN: Final = Native("bitmap_commands")
 _BITS: Final = Merge(Outcome.ORDERED, "Writes to different bits all survive; for one bit the last writer wins.")
 
+GROUP = "bitmap"
 ROWS: tuple[Row, ...] = (
     Row("getbit", 3, "readonly fast", "@bitmap", "2.2.0", "Get one bit of a string", syntax="key offset",
         keys=(key(1, "RO access"),), run=_RUN),

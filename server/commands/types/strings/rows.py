@@ -38,6 +38,7 @@ def _increment_events(command: Executed) -> list[Event]:
     return [("$", "incrbyfloat" if command.has("byfloat", 2) else "incrby", state)]
 
 
+GROUP = "string"
 ROWS: tuple[Row, ...] = (
     Row("get", 2, "readonly fast serial cacheable", "@string", "1.0.0", "Get the value of a key", syntax="key",
         keys=(key(1, "RO access"),), run=_RUN),

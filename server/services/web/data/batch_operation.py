@@ -9,8 +9,8 @@ from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.handlers.internal.rest_commands import batch_failure, batch_keys
 from everwrite.server.commands.resp.decoding import ReplyError
 from everwrite.server.requests.rpc.remote import request_of
-from everwrite.server.services.web.data.operations import Call, Operations, Steps, json_reply
-from everwrite.server.services.web.data.type_operations import score_of
+from everwrite.server.services.web.data.operations import Call, Operations, Steps
+from everwrite.server.services.web.data.shapes import score_of
 from everwrite.server.services.web.error_responses import bad_request, error_of
 from everwrite.server.services.web.specs import Base64, binary, raw
 
@@ -61,7 +61,7 @@ def run_batch(call: Call) -> Steps:
     for index, result in enumerate(results):
         if isinstance(result, ReplyError):
             raise error_of(batch_failure(index, str(result)))
-    return json_reply(Results(_shown(results)))
+    return Results(_shown(results))
 
 
 def _word(value: str | float | Base64) -> bytes:

@@ -20,7 +20,7 @@ from everwrite.server.services.inspection.key_rules import key_rules
 from everwrite.server.services.web.bodies import response_of
 from everwrite.server.services.web.data.execution import OPERATIONS, TOKEN_HEADER, Execution, decoded
 from everwrite.server.services.web.data.operations import Operation, json_reply
-from everwrite.server.services.web.data.type_operations import Page
+from everwrite.server.services.web.data.shapes import Page
 from everwrite.server.services.web.error_responses import ApiError, bad_request
 from everwrite.server.services.web.routing import AUTHORIZE_KEY, USER_KEY, DeclaredRoute, Query, Routes
 from everwrite.server.services.web.specs import (

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 from everwrite import errors
 from everwrite.server.commands.handlers.command_table import keys_of, row_of, with_stored_keys
 from everwrite.server.commands.resp.decoding import ReplyError, decode
+from everwrite.server.commands.types.folders import type_modules
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.requests.deferred.intake import Result
 from everwrite.server.requests.rpc.remote import request_of
-from everwrite.server.services.web.data import batch_operation, json_operations, type_operations, value_operations
-from everwrite.server.services.web.data.operations import Call, Command, Operation
+from everwrite.server.services.web.data import batch_operation, value_operations
+from everwrite.server.services.web.data.operations import Call, Command, Operation, reply_of
 from everwrite.server.services.web.data.value_operations import CONTEXT_HEADER
 from everwrite.server.services.web.error_responses import bad_request, error_of, response_to
 from everwrite.server.services.web.specs import UNPARSED, decode_json, parse_key, parse_query, parse_segment
@@ -36,8 +37,8 @@ __all__ = [
     "decoded",
 ]
 
-_MODULES: Final = value_operations, type_operations, json_operations, batch_operation
-OPERATIONS: Final = tuple(operation for module in _MODULES for operation in module.OPERATIONS)
+_MODULES: Final = value_operations, *type_modules("routes.py"), batch_operation
+OPERATIONS: Final[tuple[Operation, ...]] = tuple(operation for module in _MODULES for operation in module.OPERATIONS)
 TOKEN_HEADER: Final = b"x-everwrite-token"
 IDEMPOTENCY_KEY_BYTES_MAX: Final = 255
 # Hashing more would hold up other requests. At SERIAL, where preconditions need the tag, there is no limit.
@@ -168,7 +169,7 @@ class Execution:
             else:
                 command = self._steps.send(value)
         except StopIteration as end:
-            return self._finish(end.value)
+            return self._finish(reply_of(end.value))
         except Exception as error:
             return self._fail(error)
         call, coordination, key_map = self._call, self._node.coordination, self._node.frontend.key_map

@@ -1,7 +1,7 @@
 """Data routes as translations to commands. Sans-I/O.
 
 A handler is a generator. It yields a command, is sent the decoded reply or has its error thrown in, and returns the
-response. The fast path drives it with callbacks and the ASGI route with a task, so each route exists once.
+content. The fast path drives it with callbacks and the ASGI route with a task, so each route exists once.
 """
 
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -15,21 +15,10 @@ from everwrite.server.services.admin.replication_commands import WITHIN_MS_MAX
 from everwrite.server.services.web.specs import CONSISTENCY, Parameter, Spec, duration
 from everwrite.server.services.web.transport.text import JSON_TYPE, Reply
 
-__all__ = [
-    "KEY",
-    "RAW_TYPE",
-    "Call",
-    "Command",
-    "Operation",
-    "Operations",
-    "Steps",
-    "json_reply",
-    "no_content",
-    "raw_reply",
-]
+__all__ = ["KEY", "RAW_TYPE", "Call", "Command", "Operation", "Operations", "Steps", "json_reply", "reply_of"]
 
 Command = Sequence[bytes]
-Steps = Generator[Command, Any, Reply]
+Steps = Generator[Command, Any, Any]  # the result goes to `reply_of`
 
 # Stands for the request's key in `Operation.right`.
 KEY: Final = b"{}"
@@ -116,11 +105,10 @@ def json_reply(content: object) -> Reply:
     return Reply(200, [JSON_TYPE], msgspec.json.encode(content) + b"\n")
 
 
-def raw_reply(value: bytes) -> Reply:
-    """200 with bytes."""
-    return Reply(200, [RAW_TYPE], value)
-
-
-def no_content() -> Reply:
-    """204."""
-    return Reply(204, [])
+def reply_of(content: object) -> Reply:
+    """The response for the result of a handler: 204 for None, bytes as they are, and a struct as JSON."""
+    if content is None:
+        return Reply(204, [])
+    if isinstance(content, bytes):
+        return Reply(200, [RAW_TYPE], content)
+    return content if isinstance(content, Reply) else json_reply(content)

@@ -9,15 +9,7 @@ import msgspec
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.errors import ReadTimeout, SiblingsError, WrongTypeError
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.services.web.data.operations import (
-    Call,
-    Command,
-    Operations,
-    Steps,
-    json_reply,
-    no_content,
-    raw_reply,
-)
+from everwrite.server.services.web.data.operations import Call, Command, Operations, Steps, json_reply
 from everwrite.server.services.web.error_responses import ApiError, bad_request
 from everwrite.server.services.web.specs import Parameter, duration, switch
 from everwrite.server.services.web.transport.responses import etag_of
@@ -78,7 +70,7 @@ def get_value(call: Call) -> Steps:
         else:
             if value is None:
                 raise _no_key()
-            return raw_reply(value)
+            return value
     raise ReadTimeout("the key kept changing its type while it was read: try again", received=0, required=1)
 
 
@@ -138,7 +130,7 @@ def put_value(call: Call) -> Steps:
         raise bad_request("ttl and X-Everwrite-Context exclude each other: the key keeps its TTL")
     else:
         yield b"EW.RESOLVE", call.key, headers[CONTEXT_HEADER], call.body
-    return no_content()
+    return None
 
 
 class _Shown(msgspec.Struct, forbid_unknown_fields=True):
@@ -173,7 +165,6 @@ def _reinstate(call: Call) -> Steps:
     options = (b"REPLACE",) if call.query.get("replace") else ()
     if not (yield b"EW.REINSTATE", call.key, kind.encode(), content, *options):
         raise ApiError(409, "nothing_left", f"the key has no {kind} any more, and the body has none")
-    return no_content()
 
 
 @OPERATIONS.add("DELETE /v1/keys/{key}", "DEL {}", headers=[_IF_MATCH])
@@ -189,7 +180,6 @@ def delete_key(call: Call) -> Steps:
         deleted = yield b"DELIFEQ", call.key, (yield from _matching_value(call))
     if not deleted and b"if-match" in call.headers:
         raise _precondition_failed()
-    return no_content()
 
 
 def _refuse_conditions(call: Call) -> None:
@@ -227,7 +217,7 @@ def get_type(call: Call) -> Steps:
     kind = yield b"TYPE", call.key
     if kind == b"none":
         raise _no_key()
-    return json_reply(KeyType(kind.decode()))
+    return KeyType(kind.decode())
 
 
 @OPERATIONS.add("GET /v1/keys/{key}/ttl", "PTTL {}", response=Ttl)
@@ -236,7 +226,7 @@ def get_ttl(call: Call) -> Steps:
     ttl_ms = yield b"PTTL", call.key
     if ttl_ms == -2:
         raise _no_key()
-    return json_reply(Ttl(None if ttl_ms < 0 else ttl_ms))
+    return Ttl(None if ttl_ms < 0 else ttl_ms)
 
 
 @OPERATIONS.add("PUT /v1/keys/{key}/ttl", "PEXPIRE {} 1", body=NewTtl)
@@ -244,14 +234,12 @@ def put_ttl(call: Call) -> Steps:
     """Set the time to live of a key."""
     if not (yield b"PEXPIRE", call.key, b"%d" % call.body.ttl_ms):
         raise _no_key()
-    return no_content()
 
 
 @OPERATIONS.add("DELETE /v1/keys/{key}/ttl", "PERSIST {}")
 def delete_ttl(call: Call) -> Steps:
     """Remove the time to live of a key."""
     yield b"PERSIST", call.key
-    return no_content()
 
 
 def _no_key() -> ApiError:

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from everwrite.api.database import Database
-from everwrite.bindings.register_access import allow_redis_hash
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import StorageError
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.types.hyperloglog.sketch_access import allow_redis_hash
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client

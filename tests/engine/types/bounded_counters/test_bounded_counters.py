@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import ordered_access
 from everwrite.bindings.discarded import take_notes
 from everwrite.errors import GapError, InsufficientRightsError, OverflowError, WrongTypeError
+from everwrite.types.bounded_counters import bounded_access
 from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state
 from tests.support.native import MemoryFiles, keep_notes
@@ -267,7 +267,7 @@ STEPS = st.lists(
 
 
 def check(store: Database, minimum: int) -> None:
-    state = ordered_access.bounded_state(store, b"k")
+    state = bounded_access.bounded_state(store, b"k")
     if state is not None:
         value, bound, rights = state
         assert value >= bound == minimum
@@ -316,7 +316,7 @@ def test_no_interleaving_takes_it_below_the_minimum(steps: list[tuple[int, str, 
         for each in cluster.stores:
             check(each, minimum)
     exchange(*cluster.stores)
-    shown = [ordered_access.bounded_state(store, b"k") for store in cluster.stores]
+    shown = [bounded_access.bounded_state(store, b"k") for store in cluster.stores]
     assert all(state == shown[0] for state in shown)
     if shown[0] is not None:
         # Once everybody knows everything: what the stores hold is exactly what the value has above the minimum.
@@ -362,13 +362,13 @@ def test_a_walk_finds_bounded_counters_among_all_else() -> None:
         db.sequence(b"list:%d" % number).append(b"v")
     found, place, looks = list[bytes](), b"", 0
     while place is not None:
-        keys, place = ordered_access.bounded_keys(db, place, 7)
+        keys, place = bounded_access.bounded_keys(db, place, 7)
         found += keys
         looks += 1
     assert sorted(found) == sorted(wanted)
     # Elements are passed over, and strings aren't looked at.
     assert looks <= (150 + 2 * len(wanted)) // 7 + 1
-    assert ordered_access.bounded_keys(open_store(2)) == ([], None)
+    assert bounded_access.bounded_keys(open_store(2)) == ([], None)
 
 
 @pytest.mark.parametrize("send", [send_changes, lambda sender, receiver: join_state(sender, receiver, b"stock")])

@@ -13,8 +13,9 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import access, register_access
+from everwrite.bindings import access
 from everwrite.crdt.batch import CHANGES, STATES, encode_batch
+from everwrite.types.hyperloglog import sketch_access
 from everwrite.types.table import KIND_NAMES
 from tests.reference.model_store import USER
 from tests.reference.sketch import estimate, groups_of
@@ -260,7 +261,7 @@ def grows(db: Database, item: bytes) -> bool:
     copied = db.hyperloglog(b"copy")
     if not copied.count():
         copied.merge(db.hyperloglog(b"k"))
-    return register_access.sketch_add(db, b"copy", [item])
+    return sketch_access.sketch_add(db, b"copy", [item])
 
 
 def test_names_and_values_are_bytes(db: Database) -> None:

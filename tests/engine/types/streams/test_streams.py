@@ -13,8 +13,9 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database, open_database
-from everwrite.bindings import access, stream_access
-from everwrite.bindings.stream_access import MIN_ID
+from everwrite.bindings import access
+from everwrite.types.streams import stream_access
+from everwrite.types.streams.stream_access import MIN_ID
 from tests.reference.stream_groups import Consumer, Group, Pending, Stream
 from tests.support import native
 from tests.support.sampling import seeds, sized

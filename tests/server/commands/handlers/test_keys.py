@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from everwrite.bindings import register_access
+from everwrite.types.hyperloglog import sketch_access
+from everwrite.types.registers import register_access
 from tests.support import eventually
 from tests.support.differential import Both, Error, random_commands
 from tests.support.regions import Region, regions
@@ -194,13 +195,13 @@ def test_the_types_of_the_engine_are_copied(pair: list[Region]) -> None:
     store = region.store
     register_access.flag_enable(store, b"flag")
     register_access.extreme_update(store, b"max", "max", 9)
-    register_access.sketch_add(store, b"sketch", [b"%d" % number for number in range(500)])
+    sketch_access.sketch_add(store, b"sketch", [b"%d" % number for number in range(500)])
     region.run("ew.bcounter stock min -2 add 10 / decrby stock 3")
-    count = register_access.sketch_count(store, [b"sketch"])
+    count = sketch_access.sketch_count(store, [b"sketch"])
     region.run("rename flag f / rename max m / rename sketch s / rename stock b")
     assert register_access.flag_enabled(store, b"f")
     assert register_access.extreme_value(store, b"m", "max") == 9
-    assert register_access.sketch_count(store, [b"s"]) == count
+    assert sketch_access.sketch_count(store, [b"s"]) == count
     assert region("ew.bcounter", "b") == [5, -2, 7]
     assert region("keys", "*") == [b"b", b"f", b"m", b"s"]
     assert isinstance(region("dump", "f"), Error)

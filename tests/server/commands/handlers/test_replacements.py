@@ -5,7 +5,8 @@ from random import Random
 
 import pytest
 
-from everwrite.bindings import access, discarded, register_access
+from everwrite.bindings import access, discarded
+from everwrite.types.registers import register_access
 from tests.support import native
 from tests.support.mirror import Mirror
 from tests.support.regions import regions

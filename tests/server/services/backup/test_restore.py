@@ -12,7 +12,7 @@ import redis
 
 from everwrite import Client
 from everwrite.api.database import open_database
-from everwrite.bindings import access, ordered_access
+from everwrite.bindings import access
 from everwrite.errors import BackupError
 from everwrite.server.commands.handlers.internal import loading
 from everwrite.server.services.backup import key_writer, schedule
@@ -23,6 +23,7 @@ from everwrite.server.services.backup.repository import Archive, Backup, Entry, 
 from everwrite.server.services.backup.restoring import catch_up
 from everwrite.server.tools.cmdline.data.restore import _parse_time
 from everwrite.server.tools.cmdline.support.node_api import node_session
+from everwrite.types.bounded_counters import bounded_access
 from everwrite.types.table import TYPE_NAMES
 from tests.server.services.backup.conftest import moment, serving
 from tests.support import eventually, native
@@ -76,7 +77,7 @@ def everything(server):
         if key.startswith(b"\0ew.once"):
             continue
         if kind == "bounded counter":
-            value = ordered_access.bounded_state(store, key)[:2]
+            value = bounded_access.bounded_state(store, key)[:2]
         elif kind == "bloom":  # the order of a block's runs means nothing
             value = sorted(native.held_content(store, key, kind))
         else:

@@ -2,9 +2,10 @@
 
 import pytest
 
-from everwrite.api.register_views import HyperLogLog
-from everwrite.bindings import contents, register_access
+from everwrite.bindings import contents
 from everwrite.errors import WrongTypeError
+from everwrite.types.hyperloglog import sketch_access
+from everwrite.types.hyperloglog.view import HyperLogLog
 from tests.support.regions import regions
 
 
@@ -43,9 +44,9 @@ def test_a_sketch_keeps_its_hash_function(tmp_path):
     items = [b"x" * (at % 20) + b"%d" % at for at in range(300)]
     with regions(tmp_path, 1) as [node]:
         for name, by_default in (("own", False), ("redis", True)):
-            register_access.allow_redis_hash(node.store, by_default=by_default)
+            sketch_access.allow_redis_hash(node.store, by_default=by_default)
             node.pipeline([("pfadd", name), ("pfadd", name, *items)])
-            register_access.allow_redis_hash(node.store, by_default=not by_default)
+            sketch_access.allow_redis_hash(node.store, by_default=not by_default)
             node.run(f"del merged / pfmerge merged {name} / copy {name} copied replace")
             node("restore", "restored", 0, node("dump", name), "replace")
             contents.add_content(

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.bindings import stream_access
 from everwrite.fs.files import PosixFiles
 from everwrite.storage.lsm import Lsm
+from everwrite.types.streams import stream_access
 from tests.reference.stream_groups import Stream
 from tests.support import native
 from tests.support.differential import Both, Error, decode, random_commands

@@ -4,9 +4,9 @@ import json
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Literal, Unpack
 
-from everwrite.client.basic_views import View
 from everwrite.client.commands import Arg, Command, Options
 from everwrite.client.modes import Mode, key_operation
+from everwrite.client.views import View
 from everwrite.errors import JsonError
 from everwrite.util.integers import array_index
 

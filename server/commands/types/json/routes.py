@@ -1,25 +1,23 @@
-"""The routes of JSON documents. Values pass through as text, so that only the key's leader parses them."""
+"""The HTTP routes of JSON documents. Values pass through as text, so that only the key's leader parses them."""
 
 from typing import Annotated, Any, Final
 
 import msgspec
 
-from everwrite.client.json_views import SET_OPTIONS, json_path
-from everwrite.server.services.web.data.operations import Call, Operations, Steps, json_reply, no_content
+from everwrite.server.services.web.data.operations import Call, Operations, Steps
+from everwrite.server.services.web.data.shapes import SOME, Body, Int64
 from everwrite.server.services.web.error_responses import ApiError
-from everwrite.server.services.web.specs import LIMIT_MAX, Parameter, choice
+from everwrite.server.services.web.specs import Parameter, choice
 from everwrite.server.services.web.transport.text import JSON_TYPE, Reply
-
-__all__ = ["OPERATIONS"]
+from everwrite.types.json.client import SET_OPTIONS, json_path
 
 OPERATIONS: Final = Operations()
-_Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 
-class NumberIncrement(msgspec.Struct, forbid_unknown_fields=True):
+class NumberIncrement(Body):
     """How much to add to each number that the path matches; negative to subtract."""
 
-    by: _Int64 | float = 1
+    by: Int64 | float = 1
 
 
 class Numbers(msgspec.Struct):
@@ -28,11 +26,11 @@ class Numbers(msgspec.Struct):
     values: list[int | float | None]
 
 
-class ArrayInsert(msgspec.Struct, forbid_unknown_fields=True):
+class ArrayInsert(Body):
     """Values to insert before `index`, which counts from the end if it is negative. Without it they are appended."""
 
-    values: Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1, max_length=LIMIT_MAX)]
-    index: _Int64 | None = None
+    values: Annotated[list[msgspec.Raw], SOME]
+    index: Int64 | None = None
 
 
 class Lengths(msgspec.Struct):
@@ -41,10 +39,10 @@ class Lengths(msgspec.Struct):
     lengths: list[int | None]
 
 
-class ArrayPop(msgspec.Struct, forbid_unknown_fields=True):
+class ArrayPop(Body):
     """The index of the item to remove, or the nearest one."""
 
-    index: _Int64 = -1
+    index: Int64 = -1
 
 
 class Items(msgspec.Struct):
@@ -92,7 +90,7 @@ def put_document(call: Call) -> Steps:
     """Write a JSON document, or the value at a path."""
     condition = call.query.get("condition")
     if (yield b"JSON.SET", call.key, _path(call), call.body, *SET_OPTIONS[condition]) is not None:
-        return no_content()
+        return
     if condition is None:
         raise _no_parent()
     cause = "does not exist" if condition == "present" else "exists, or its parent does not"
@@ -104,14 +102,12 @@ def patch_document(call: Call) -> Steps:
     """Apply a JSON merge patch (RFC 7396) to a document, or at a path."""
     if (yield b"JSON.MERGE", call.key, _path(call), call.body) is None:
         raise _no_parent()
-    return no_content()
 
 
 @OPERATIONS.add("DELETE /v1/keys/{key}/json", "JSON.DEL {}", query=[_PATH])
 def delete_document(call: Call) -> Steps:
     """Delete a JSON document, or the matches of a path."""
     yield b"JSON.DEL", call.key, _path(call)
-    return no_content()
 
 
 @OPERATIONS.add(
@@ -119,7 +115,7 @@ def delete_document(call: Call) -> Steps:
 )
 def increment_numbers(call: Call) -> Steps:
     """Increment numbers in a JSON document."""
-    return json_reply(Numbers((yield b"JSON.NUMINCRBY", call.key, _path(call), msgspec.json.encode(call.body.by))))
+    return Numbers((yield b"JSON.NUMINCRBY", call.key, _path(call), msgspec.json.encode(call.body.by)))
 
 
 @OPERATIONS.add(
@@ -132,11 +128,11 @@ def insert_items(call: Call) -> Steps:
     )
     command = name, call.key, _path(call), *index, *map(bytes, call.body.values)
     call.authorize(command)
-    return json_reply(Lengths((yield command)))
+    return Lengths((yield command))
 
 
 @OPERATIONS.add("POST /v1/keys/{key}/json/pop", "JSON.ARRPOP {}", query=[_PATH], body=ArrayPop, response=Items)
 def pop_items(call: Call) -> Steps:
     """Remove and return an item of arrays in a JSON document."""
     texts = yield b"JSON.ARRPOP", call.key, _path(call), b"%d" % call.body.index
-    return json_reply(Items([msgspec.Raw(text) for text in texts if text is not None]))
+    return Items([msgspec.Raw(text) for text in texts if text is not None])

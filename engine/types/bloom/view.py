@@ -1,12 +1,10 @@
-"""The handle on a Bloom filter, which `Database.bloom` returns."""
+"""The embedded view of a Bloom filter."""
 
 from typing import ClassVar, NamedTuple
 
-from everwrite.api.register_views import View
-from everwrite.bindings import bloom_access
+from everwrite.api.views import View
 from everwrite.bindings.access import as_bytes
-
-__all__ = ["BloomFilter", "BloomInfo"]
+from everwrite.types.bloom import bloom_access
 
 
 class BloomInfo(NamedTuple):

@@ -1,12 +1,12 @@
-"""The client's views of a key as a list or a sorted set."""
+"""The client's view of a sorted set."""
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, Literal, Unpack
 
-from everwrite.client.basic_views import View, optional
-from everwrite.client.commands import Command, Options, checked_bytes, nothing
+from everwrite.client.commands import Command, Options, checked_bytes
 from everwrite.client.modes import Mode, key_operation
+from everwrite.client.views import View, optional, redis_range, required
 from everwrite.util.integers import int64
 
 Scored = tuple[bytes, float]
@@ -27,92 +27,12 @@ def _score(value: float) -> float:
     return float(value)
 
 
-def _ends(start: int | None, stop: int | None) -> tuple[int, int]:
-    """The slice `[start:stop]` as Redis's indexes, of which the second is included."""
-    if stop == 0:
-        return 1, 0
-    return int64(start or 0), -1 if stop is None else int64(stop - 1)
-
-
-def _required[T](read: Callable[[Any], T], missing: Callable[[], LookupError]) -> Callable[[Any], T]:
-    """A reader that raises for a null or empty reply."""
-
-    def checked(reply: Any) -> T:
-        if reply is None or reply == []:
-            raise missing()
-        return read(reply)
-
-    return checked
-
-
 def _pair(reply: list[Any]) -> Scored:
     return reply[0], reply[1]
 
 
 def _pairs(reply: list[list[Any]]) -> list[Scored]:
     return [_pair(each) for each in reply]
-
-
-class SequenceView(View[Mode]):
-    """A list in which concurrent inserts all survive. Two regions can pop the same item."""
-
-    @key_operation
-    def append(self, value: bytes, /, **options: Unpack[Options]) -> Command[int]:
-        """Add an item at the end. Returns the new length."""
-        return self._on("RPUSH", [checked_bytes(value)], int, options)
-
-    @key_operation
-    def appendleft(self, value: bytes, /, **options: Unpack[Options]) -> Command[int]:
-        """Add an item at the front. Returns the new length."""
-        return self._on("LPUSH", [checked_bytes(value)], int, options)
-
-    @key_operation
-    def extend(self, values: Iterable[bytes], /, **options: Unpack[Options]) -> Command[int]:
-        """Add items at the end, as one update. Returns the new length."""
-        items = [*map(checked_bytes, values)]
-        return self._on("RPUSH" if items else "LLEN", items, int, options)
-
-    @key_operation
-    def pop(self, /, **options: Unpack[Options]) -> Command[bytes]:
-        """Remove and return the last item. Raises IndexError if the list is empty."""
-        return self._on("RPOP", (), _required(bytes, lambda: IndexError("pop from an empty list")), options)
-
-    @key_operation
-    def popleft(self, /, **options: Unpack[Options]) -> Command[bytes]:
-        """Remove and return the first item. Raises IndexError if the list is empty."""
-        return self._on("LPOP", (), _required(bytes, lambda: IndexError("pop from an empty list")), options)
-
-    @key_operation
-    def at(self, index: int, /, **options: Unpack[Options]) -> Command[bytes]:
-        """The item at an index; a negative one counts from the end. Raises IndexError."""
-        return self._on("LINDEX", [int64(index)], _required(bytes, lambda: IndexError(index)), options)
-
-    @key_operation
-    def put(self, index: int, value: bytes, /, **options: Unpack[Options]) -> Command[None]:
-        """Replace the item at an index. Raises ServerError if there is none."""
-        return self._on("LSET", [int64(index), checked_bytes(value)], nothing, options)
-
-    @key_operation
-    def slice(
-        self, /, start: int | None = None, stop: int | None = None, **options: Unpack[Options]
-    ) -> Command[list[bytes]]:
-        """The items `[start:stop]`, as of a Python list; by default all."""
-        return self._on("LRANGE", _ends(start, stop), list, options)
-
-    @key_operation
-    def trim(self, /, start: int | None = None, stop: int | None = None, **options: Unpack[Options]) -> Command[None]:
-        """Keep only the items `[start:stop]`."""
-        return self._on("LTRIM", _ends(start, stop), nothing, options)
-
-    @key_operation
-    def remove(self, value: bytes, /, **options: Unpack[Options]) -> Command[bool]:
-        """Remove the first item that equals `value`. Returns whether there was one."""
-        return self._on("LREM", [1, checked_bytes(value)], bool, options)
-
-    @key_operation
-    def size(self, /, **options: Unpack[Options]) -> Command[int]:
-        """The number of items."""
-        return self._on("LLEN", (), int, options)
 
 
 class SortedSet(View[Mode]):
@@ -214,7 +134,7 @@ class SortedSet(View[Mode]):
     @key_operation
     def at(self, rank: int, /, **options: Unpack[Options]) -> Command[Scored]:
         """The member with this rank and its score; a negative rank counts from the end. Raises IndexError."""
-        read = _required(lambda reply: _pair(reply[0]), lambda: IndexError(rank))
+        read = required(lambda reply: _pair(reply[0]), lambda: IndexError(rank))
         return self._on("ZRANGE", [int64(rank), int64(rank), "WITHSCORES"], read, options)
 
     @key_operation
@@ -222,24 +142,24 @@ class SortedSet(View[Mode]):
         self, /, start: int | None = None, stop: int | None = None, **options: Unpack[Options]
     ) -> Command[list[Scored]]:
         """The members with the ranks `[start:stop]` and their scores."""
-        return self._on("ZRANGE", [*_ends(start, stop), "WITHSCORES"], _pairs, options)
+        return self._on("ZRANGE", [*redis_range(start, stop), "WITHSCORES"], _pairs, options)
 
     @key_operation
     def discard_ranks(
         self, /, start: int | None = None, stop: int | None = None, **options: Unpack[Options]
     ) -> Command[int]:
         """Remove the members with the ranks `[start:stop]` as one update. Returns how many."""
-        return self._on("ZREMRANGEBYRANK", _ends(start, stop), int, options)
+        return self._on("ZREMRANGEBYRANK", redis_range(start, stop), int, options)
 
     @key_operation
     def pop_first(self, /, **options: Unpack[Options]) -> Command[Scored]:
         """Remove and return the member with the lowest score. Raises KeyError if the set is empty."""
-        return self._on("ZPOPMIN", (), _required(_pair, lambda: KeyError("pop from an empty sorted set")), options)
+        return self._on("ZPOPMIN", (), required(_pair, lambda: KeyError("pop from an empty sorted set")), options)
 
     @key_operation
     def pop_last(self, /, **options: Unpack[Options]) -> Command[Scored]:
         """Remove and return the member with the highest score. Raises KeyError if the set is empty."""
-        return self._on("ZPOPMAX", (), _required(_pair, lambda: KeyError("pop from an empty sorted set")), options)
+        return self._on("ZPOPMAX", (), required(_pair, lambda: KeyError("pop from an empty sorted set")), options)
 
     @key_operation
     def size(self, /, **options: Unpack[Options]) -> Command[int]:

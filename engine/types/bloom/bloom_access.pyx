@@ -1,4 +1,4 @@
-"""Python bindings of the operations on Bloom filters. As in `access`, each takes the lock and commits."""
+"""Python bindings of the operations on Bloom filters."""
 
 from libc.stdint cimport int64_t, uint8_t
 from libc.stdlib cimport free

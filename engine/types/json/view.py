@@ -1,19 +1,15 @@
-"""The handle on a JSON document, made by `Database.json`."""
+"""The embedded view of a JSON document."""
 
 from collections.abc import Callable
-from typing import Any, ClassVar, Literal, TypeVar
+from typing import Any, ClassVar, Literal
 
-from everwrite.api.register_views import View
-from everwrite.bindings.json_access import Documents
+from everwrite.api.views import View
 from everwrite.bindings.postponed_writes import await_room
 from everwrite.documents import operations
 from everwrite.documents.paths import compile_path
 from everwrite.errors import JsonError, ReadOnlyError
+from everwrite.types.json.json_access import Documents
 from everwrite.util.integers import array_index
-
-__all__ = ["Document"]
-
-T = TypeVar("T")
 
 
 class Document(View):
@@ -122,7 +118,7 @@ class Document(View):
         """Keep the items of arrays from `start` to `stop`, both included, and return their lengths."""
         return self._run(operations.trim, path, array_index(start), array_index(stop), writes=True)
 
-    def _run(
+    def _run[T](
         self,
         operation: Callable[..., T],
         path: str,
