@@ -1,5 +1,7 @@
 """What the client's views share. Each type has its own in `everwrite/types/NAME/client.py`."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
