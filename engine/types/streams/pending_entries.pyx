@@ -20,9 +20,10 @@ from everwrite.types.streams.stream_format cimport (
     id_less, id_max, load_id, pending_owner, store_entry_name, stream_id,
 )
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, empty_slice, load_u64, put_bytes, put_slice, put_varint, slice_compare,
+    Buffer, Slice, buffer_free, buffer_init, empty_slice, load_u64, put_bytes, put_slice, put_varint,
     slice_equal, slice_of,
 )
+from everwrite.util.slice_order cimport compare_slices
 from everwrite.util.slice_stack cimport stack_push, stack_slices
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -159,16 +160,12 @@ cdef int _owners_from_index(Keyspace keys, ConsumerGroup* group, Buffer* owners,
     return status
 
 
-cdef int _by_consumer(const void* left, const void* right) noexcept nogil:
-    return slice_compare((<const Slice*>left)[0], (<const Slice*>right)[0])
-
-
 cdef int _put_runs(Buffer* owners, Slice* consumers, uint64_t count) noexcept nogil:
     cdef uint64_t i, start = 0
     cdef int status = Status.OK
     if consumers == NULL:
         return Status.ERR_MEMORY
-    qsort(consumers, count, sizeof(Slice), _by_consumer)
+    qsort(consumers, count, sizeof(Slice), compare_slices)
     for i in range(1, count + 1):
         if i == count or not slice_equal(consumers[i], consumers[start]):
             status = status or put_slice(owners, consumers[start]) or put_varint(owners, i - start)

@@ -16,6 +16,7 @@ from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Call, note_lo
 from everwrite.server.commands.resp.replies cimport is_word, reply_count, reply_status, reply_syntax_error
 from everwrite.server.commands.resp.resp cimport reply_bulk, reply_error, reply_set
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_compare, slice_equal
+from everwrite.util.slice_order cimport compare_slices
 from everwrite.util.slice_stack cimport stack_push, stack_slices
 from everwrite.util.status cimport Status
 
@@ -46,10 +47,6 @@ cdef Result _result() noexcept nogil:
 cdef void _free(Result* result) noexcept nogil:
     buffer_free(&result.stack)
     buffer_free(&result.array)
-
-
-cdef int _by_bytes(const void* left, const void* right) noexcept nogil:
-    return slice_compare((<const Slice*>left)[0], (<const Slice*>right)[0])
 
 
 cdef int _by_size(const void* left, const void* right) noexcept nogil:
@@ -108,7 +105,7 @@ cdef int _deduplicate(Result* result) noexcept nogil:
     cdef int failed = 0
     if members == NULL:
         return Status.ERR_MEMORY
-    qsort(members, result.count, sizeof(Slice), _by_bytes)
+    qsort(members, result.count, sizeof(Slice), compare_slices)
     buffer_init(&distinct)
     for i in range(result.count):
         if i == 0 or not slice_equal(members[i], members[i - 1]):

@@ -28,8 +28,9 @@ from everwrite.types.sorted_sets.sorted_sets cimport (
     all_members, op_sorted_set_add, op_sorted_set_count_range, op_sorted_set_increment, op_sorted_set_rank,
     op_sorted_set_score, op_sorted_set_select,
 )
-from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes, put_u8, slice_compare, slice_equal, slice_of
+from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes, put_u8, slice_equal, slice_of
 from everwrite.util.decimals cimport parse_integer
+from everwrite.util.slice_order cimport compare_slices
 from everwrite.util.status cimport Status
 
 
@@ -87,14 +88,10 @@ cdef bint _check_add_options(Reply* reply, int options, size_t words) noexcept n
     return False
 
 
-cdef int _compare_slices(const void* left, const void* right) noexcept nogil:
-    return slice_compare((<const Slice*>left)[0], (<const Slice*>right)[0])
-
-
 cdef bint _has_duplicates(const Slice* members, size_t count, Slice* room) noexcept nogil:
     cdef size_t i
     memcpy(room, members, count * sizeof(Slice))
-    qsort(room, count, sizeof(Slice), _compare_slices)
+    qsort(room, count, sizeof(Slice), compare_slices)
     for i in range(1, count):
         if slice_equal(room[i - 1], room[i]):
             return True

@@ -24,8 +24,9 @@ from everwrite.types.streams.pending_entries cimport (
     PendingEntry, PendingWalk, pending_body, pending_next, pending_open, pending_stage, pending_stage_removal,
 )
 from everwrite.types.streams.stream_format cimport StreamId, id_equal, id_increment, id_less, id_max, stream_id
-from everwrite.util.coding cimport Slice, put_bytes, slice_compare, slice_equal
+from everwrite.util.coding cimport Slice, put_bytes, slice_equal
 from everwrite.util.decimals cimport parse_integer
+from everwrite.util.slice_order cimport compare_slices
 from everwrite.util.status cimport Status
 
 
@@ -93,10 +94,6 @@ cdef int _parse_group_read(Keyspace keys, Call* call, GroupRead* read) noexcept 
     return refuse_with(call, b"ERR syntax error")
 
 
-cdef int _by_key(const void* left, const void* right) noexcept nogil:
-    return slice_compare((<const Slice*>left)[0], (<const Slice*>right)[0])
-
-
 cdef int _check_key_repeats(Call* call, const GroupRead* read) noexcept nogil:
     cdef size_t i
     if read.streams <= REPEATS_MAX:
@@ -104,7 +101,7 @@ cdef int _check_key_repeats(Call* call, const GroupRead* read) noexcept nogil:
     if put_bytes(call.scratch, read.keys, read.streams * sizeof(Slice)) < 0:
         return Status.ERR_MEMORY
     cdef Slice* names = <Slice*>call.scratch.data
-    qsort(names, read.streams, sizeof(Slice), _by_key)
+    qsort(names, read.streams, sizeof(Slice), compare_slices)
     for i in range(REPEATS_MAX, read.streams):
         if slice_equal(names[i], names[i - REPEATS_MAX]):
             return refuse_with(call, b"ERR the same key is named more than 8 times")
