@@ -4,7 +4,7 @@ cimport cython
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
-from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport (
     KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_add_dot, element_has_increments,
@@ -516,16 +516,11 @@ cdef class ChildIndex:
     cdef list listed            # the other children; None if they are found by rank
 
     def __init__(self, JsonView view not None, JsonNode node not None, list runs not None):
-        cdef JsonNode child
         self.view, self.node, self.implied = view, node, RunItems(runs)
-        self.listed = view.load_stored(node, INT64_MAX if node.hidden else JSON_WALKED_MAX, False)
-        for child in self.listed if runs else ():
-            if _has_unmasked_item(runs, child.step):
-                # An edit has arrived before the mask or the removal of the run that its author had seen.
-                self.implied, self.listed = RunItems([]), view.load_children(node, INT64_MAX, False)
-                return
-        if len(self.listed) == JSON_WALKED_MAX and not node.hidden:
-            self.listed = None
+        if node.hidden or _has_unmasked_item(view, node, self.implied):
+            self.implied, self.listed = RunItems([]), view.load_children(node, INT64_MAX, False)
+        elif len(first := view.load_stored(node, JSON_WALKED_MAX, False)) < JSON_WALKED_MAX:
+            self.listed = first
 
     cdef int64_t length(self) except -1:
         if self.listed is not None:
@@ -555,11 +550,29 @@ cdef class ChildIndex:
         return self.view.stored_item(self.node, index - low) if self.listed is None else self.listed[index - low]
 
 
-cdef bint _has_unmasked_item(list runs, bytes step) except -1:
+cdef bint _has_unmasked_item(JsonView view, JsonNode array, RunItems implied) except -1:
+    """Whether an edit has arrived before the mask, or the removal of the run, that its author had seen."""
+    cdef Keyspace keys = view.keys
     cdef JsonRun run
-    for run in runs:
-        if run.selects(bytes_slice(step)):
-            return True
+    cdef Walk walk
+    cdef Slice rest
+    cdef size_t i
+    for i in range(keys.head.size if implied.size else 0):
+        if keys.head.rows[i].origin != keys.own_origin:
+            if not vector_covers(keys.background(), keys.head.rows[i].origin, keys.head.rows[i].context):
+                break
+    else:
+        return False    # only another origin's unstable edit can be ahead
+    cdef bytes step = b"", last = implied[implied.size - 1]
+    try:
+        view.open_walk(&walk, array.children_prefix())
+        while step < last and view.next_live(&walk, &rest):
+            step = b"[" + slice_bytes(rest)
+            for run in implied.runs:
+                if run.selects(bytes_slice(step)):
+                    return True
+    finally:
+        walk_free(&walk, keys.lsm)
     return False
 
 

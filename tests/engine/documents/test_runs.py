@@ -153,6 +153,19 @@ def test_an_increment_outlives_the_run_that_has_lost() -> None:
     assert shown(two) == {"a": [2, 0]}
 
 
+@pytest.mark.parametrize("earlier", [0, 40])
+def test_an_item_counts_once_while_its_mask_is_on_the_way(earlier: int) -> None:
+    one, two, late = replicas(3, [*range(600)])
+    run(one, increment, f"$[:{earlier}]", 1)
+    exchange(one, two, late)
+    run(one, put, "$[300]", 0)
+    exchange(one, two)
+    run(two, increment, "$[300]", 1)
+    stream_changes(two, late)
+    assert late.json(KEY).length() == [len(shown(late))] == [600]
+    assert late.json(KEY).find("$[599]") == [599]
+
+
 def test_an_item_counts_once_while_the_removal_of_its_run_is_on_the_way() -> None:
     one, two, three, late = replicas(4, [*range(100)])
     run(one, increment, "$[*]", 1)
