@@ -211,19 +211,19 @@ class FreshListings:
         if await self._whole_reads.settle_all(POLL_SECONDS):
             return None
         with trio.move_on_after(seconds * WAITING_PART) as waiting:
-            caught_up = await self.catch_up()
+            can_relay = nodes and await self.catch_up()
         if waiting.cancelled_caught:
             return "", NO_LEADER
-        if nodes and caught_up:
+        if can_relay:
             after = dict(self._applied())
             text, flags = request_in(database, command(after))
             payload = msgspec.msgpack.encode(_Run(b"", text, protocol, flags, database, after))
             request = Request(self._remote.ask, LISTING, payload, bytes, seconds)
             if answers := (await call_peers(request, InTurn(lambda: nodes))).answers:
                 return answers.popitem()
-        return ("", PARTIAL) if await self._must_wait(database) else None
+        return ("", PARTIAL) if await self.must_wait(database) else None
 
-    async def _must_wait(self, database: int) -> bool:
+    async def must_wait(self, database: int) -> bool:
         """Whether a listing could show part of a transaction whose rest is on its way, even after a short wait."""
         if not self._whole_reads.is_checking() or self._stand_ins(database) is None:
             return False
@@ -290,7 +290,7 @@ class FreshListings:
         if not request.is_later_page:
             if refusal := await self._await_lease(request.partitions, seconds):
                 return refusal
-            if request.needs_whole and await self._must_wait(request.database):
+            if request.needs_whole and await self.must_wait(request.database):
                 return PARTIAL
         return NO_LEADER if (reply := await list_here()) is None else reply
 

@@ -86,7 +86,7 @@ class KeyCounts:
             request = msgspec.msgpack.decode(payload, type=_Count)
         except msgspec.DecodeError as error:
             raise ProtocolError(f"malformed key count request: {error}") from None
-        if self._is_settled(request.epoch):
+        if self._is_settled(request.epoch) and not await self._listings.must_wait(request.database):
             await self._arrivals.reach(request.positions)
             text, flags = request_in(request.database, [b"DBSIZE"])
             reply = await self._listings.list_here(text, 2, seconds, flags)

@@ -44,11 +44,11 @@ class Scattering:
         def stand_ins(database: int) -> list[str] | None:
             key_map = frontend.key_map
             has_instances = key_map.has_instances(database)
-            # A sharded region applies a transaction per replica set in any case.
-            if not coordination.holds_all_keys or (has_instances and not key_map.is_mixed(database)):
+            if has_instances and not key_map.is_mixed(database):
                 return None
-            # Release 0.6 would not wait for this region's writes.
-            if has_instances or membership.residency.active or not routing.forwarder.is_enabled:
+            # Release 0.6 would not wait for this region's writes, and a shard cannot name them all.
+            can_relay = routing.forwarder.is_enabled and coordination.holds_all_keys
+            if has_instances or membership.residency.active or not can_relay:
                 return []
             return [node for nodes in core.reachable_members().values() for node in nodes]
 
