@@ -35,11 +35,13 @@ Check = Callable[[Iterable[tuple[int, Sequence[bytes]]]], object]
 class Loader:
     """Writes to `target`, and tells `report` what it refuses. `file` is the reader of the entries, if they have one.
 
-    Raises what `Connection.call` raises.
+    `written` gets the keys after their writes. Raises what `Connection.call` raises.
     """
 
-    def __init__(self, target: Connection, report: Report, file: FileReader | None = None) -> None:
-        self._file = file
+    def __init__(
+        self, target: Connection, report: Report, file: FileReader | None = None, written: Check = list
+    ) -> None:
+        self._file, self._written = file, written
         self._hashes = target.sketch_hashes
         self._target = target
         self._report = report
@@ -135,6 +137,7 @@ class Loader:
         """With `keep`, send the newest batch. Then read the replies of all batches but the newest `keep`."""
         failed: list[Entry] = []
         refused: list[Entry] = []
+        sent = [(batch.database, batch.keys) for batch in in_flight]
         try:
             if keep:
                 self._send(in_flight[-1])
@@ -152,6 +155,7 @@ class Loader:
             self._report.keys = max(self._report.keys - 1, 0)
             # No part of a collection stays.
             self._target.pipeline([(b"DEL", entry.key)], entry.database)
+        self._written(sent[: len(sent) - len(in_flight)])
 
     def _settle(self, batch: Batch, failed: list[Entry], refused: list[Entry]) -> None:
         """Read a batch's replies, and add its keys to those that may be retried and those that may not."""

@@ -301,8 +301,8 @@ def _load_files(
 
     # A region can forward the writes of keys that it does not list.
     empty = empty and not target.connection.residency_warning
-    loader = Loader(target.connection, report, _head_of(files[0]))
-    with guard.copying(), limits.confirming(chain.from_iterable(read())) as entries:
+    loader = Loader(target.connection, report, _head_of(files[0]), guard.note if options.follow else list)
+    with guard.copying(noted=options.follow), limits.confirming(chain.from_iterable(read())) as entries:
         loader.load(entries, guard.check, empty=empty, checkpoints=len(target.checkpoints()) if empty else 0)
     for text in sorted({text for each in readers for text in each.left_out}):
         report.fall_short(text)
@@ -630,9 +630,10 @@ class _ServerImport:
             self._guard.check_copy(source.entries, self._source.activity)
             self._begin_copy(position)
             report.begin("scanning", lambda: min(report.keys / total, 1) if total else None)
-            with self._limits.confirming(source.entries()) as entries, self._guard.copying():
-                self._loader.load(entries, self._guard.check)
-            self._loader.load_code(source.libraries().values())
+            loader = Loader(self._target.connection, report, written=self._guard.note if options.follow else list)
+            with self._limits.confirming(source.entries()) as entries, self._guard.copying(noted=options.follow):
+                loader.load(entries, self._guard.check)
+            loader.load_code(source.libraries().values())
             return
         # All keys are read before the first one is deleted.
         with reading(f"the copy of {source.connection.endpoint}"), tempfile.TemporaryFile() as file:

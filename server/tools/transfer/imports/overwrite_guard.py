@@ -1,7 +1,7 @@
 """Keeps an import from overwriting or deleting what it has not written itself.
 
-A key's state has the timestamp of its last write. The import knows the timestamp after its last copy, and that of each
-key that it has written since, so any newer one is an application's. The cluster stores only the newest of these.
+A key's state has the timestamp of its last write. An import that follows its source notes that of each key that it
+writes, so any newer one is an application's. The cluster stores only the newest of these, for later runs.
 A key from before the last copy is the import's only if an earlier copy has written it.
 """
 
@@ -27,8 +27,6 @@ from everwrite.util.quantities import plural
 
 __all__ = ["OverwriteGuard"]
 
-# Beyond so many keys, the older half of the import's own writes are merged into one timestamp.
-REMEMBERED_MAX = 500_000
 _KEYS_PER_COMMAND: Final = 1000
 _ADVICE: Final = "To replace them with the source's, add --overwrite"
 
@@ -53,7 +51,7 @@ class OverwriteGuard:
         # Later writes of keys, and later deletes, are an application's unless they are in `_own`.
         self._values_until = earlier.progress.values_until if earlier else 0
         self._deletes_until = earlier.progress.writes_until if earlier else 0
-        self._own: dict[Key, int] = {}
+        self._own = KeySet()
         # `check_copy` has found that no write up to this one would be lost.
         self._checked_until = 0
         self._evicts = bool(evicting)
@@ -68,8 +66,9 @@ class OverwriteGuard:
         self._copied_from = max((first for first, _ in self._copies), default=earlier.run if earlier else 0)
 
     def close(self) -> None:
-        """Close its connection."""
-        self._connection.close()
+        """Close its connection and its temporary file."""
+        with self._own:
+            self._connection.close()
 
     def begin(self, *, flush: bool, checkpoint: str = "") -> None:
         """Register the import before its first write."""
@@ -187,19 +186,29 @@ class OverwriteGuard:
             self._refuse(self._tally(key_batches), "the import has stopped before changing any of them")
 
     @contextmanager
-    def copying(self, *, only_deletes: bool = False) -> Iterator[None]:
-        """Around the writes of any number of keys."""
-        registration = self._registration
+    def copying(self, *, only_deletes: bool = False, noted: bool = False) -> Iterator[None]:
+        """Around the writes of any number of keys. Unless they are `noted`, all writes meanwhile count as its own."""
+        registration, progress = self._registration, self._registration.progress
+        started = registration.clock()
         registration.lease("deletes" if only_deletes else "copy")
         yield
-        registration.progress.writes_until = self._deletes_until = registration.clock()
+        progress.writes_until = registration.clock()
+        self._deletes_until = started if noted else progress.writes_until
         if not only_deletes:
-            registration.progress.values_until = self._values_until = self._deletes_until
-            registration.progress.copied_until = self._copied_until = self._deletes_until
+            progress.values_until = progress.copied_until = self._copied_until = progress.writes_until
+            self._values_until, self._copied_from = self._deletes_until, registration.run
             self._copies.append((registration.run, self._copied_until))
-            self._copied_from = registration.run
-            self._own.clear()
         registration.lease("none")
+
+    def note(self, key_batches: KeyBatches) -> list[int]:
+        """Remember the timestamps of keys that the import has just written, and return them."""
+        stamps = []
+        for database, keys in key_batches if self._is_active else ():
+            for key, stamp in zip(keys, self._last_writes(database, keys), strict=True):
+                if stamp:  # a key that has expired at once has none
+                    self._own.put(database, key, abs(stamp))
+                    stamps.append(stamp)
+        return stamps
 
     @contextmanager
     def writing(
@@ -221,17 +230,10 @@ class OverwriteGuard:
             self._refuse(tally, "the import has stopped before changing any of them")
         self._registration.lease("deletes" if len(deleted) == len(keys) else "all")
         yield
-        for database, its in names.items():
-            for key, stamp in zip(its, self._last_writes(database, its), strict=True):
-                # A key that has expired at once gives 0.
-                self._own[database, key] = abs(stamp) or self._own.get((database, key), 0)
-                progress.writes_until = max(progress.writes_until, abs(stamp))
-                progress.values_until = max(progress.values_until, stamp)
+        for stamp in self.note(names.items()):
+            progress.writes_until = max(progress.writes_until, abs(stamp))
+            progress.values_until = max(progress.values_until, stamp)
         self._registration.lease("none")
-        if len(self._own) > REMEMBERED_MAX:
-            median = sorted(self._own.values())[len(self._own) // 2]
-            self._own = {key: stamp for key, stamp in self._own.items() if stamp > median}
-            self._values_until, self._deletes_until = max(self._values_until, median), max(self._deletes_until, median)
 
     def _tally(self, key_batches: KeyBatches, deleted: Collection[Key] = (), *, with_older: bool = False) -> _Tally:
         tally = _Tally()
@@ -248,16 +250,15 @@ class OverwriteGuard:
 
     def _is_newer(self, database: int, key: bytes, stamp: int) -> bool:
         """Whether another client has written or deleted a key since the import did."""
-        if abs(stamp) <= max(
-            self._values_until if stamp > 0 else self._deletes_until, self._own.get((database, key), 0)
-        ):
+        until = self._values_until if stamp > 0 else self._deletes_until
+        if abs(stamp) <= until or abs(stamp) <= self._own.stamp_of(database, key):
             return False
         return stamp > 0 or (self._may_have_deleted(database) and not self._was_reset(stamp))
 
     def _is_older(self, database: int, key: bytes, stamp: int) -> bool:
         """Whether another client has written a key before the import's last copy."""
         is_copied = any(first < stamp <= last for first, last in self._copies)
-        return 0 < stamp <= self._copied_from and not is_copied and (database, key) not in self._own
+        return 0 < stamp <= self._copied_from and not is_copied and not self._own.stamp_of(database, key)
 
     def _was_reset(self, stamp: int) -> bool:
         """Whether it is a delete by the --flush of another import."""

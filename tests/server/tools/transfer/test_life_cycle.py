@@ -13,7 +13,7 @@ from everwrite.server.control.operations import forgotten_deletes
 from everwrite.server.tools.transfer import registration
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.exporting import export_file
-from everwrite.server.tools.transfer.imports import importing, overwrite_guard
+from everwrite.server.tools.transfer.imports import importing
 from everwrite.server.tools.transfer.imports.follower import Follower
 from everwrite.server.tools.transfer.live_export.mirroring import _ServerExport
 from everwrite.server.tools.transfer.loader import Loader
@@ -436,8 +436,28 @@ def test_a_key_that_is_refused_costs_no_other_key_of_its_command(pair):
     assert (report.keys, report.skipped, decode(pair.ours.ask("mget", "a", "b"))) == (2, 1, [b"1", b"2"])
 
 
-def test_a_long_import_forgets_its_oldest_writes_without_a_false_alarm(pair, monkeypatch):
-    monkeypatch.setattr(overwrite_guard, "REMEMBERED_MAX", 4)
+@pytest.mark.parametrize("scan", [False, True])
+@pytest.mark.parametrize("change", ["incrby balance 50", "del balance", "set fresh mine"])
+def test_following_spares_a_key_that_was_written_during_the_first_copy(pair, monkeypatch, scan, change):
+    load, key = Loader.load, change.split()[1]
+
+    def load_and_write(*args, **options):
+        load(*args, **options)
+        pair.app(change)
+        written.append(pair.ours.ask("get", key))
+
+    written = []
+    pair.old(SHOP)
+    monkeypatch.setattr(Loader, "load", load_and_write)
+    with pytest.raises(ConfigError, match="an application has written or deleted 1 key"):
+        pair.until_it_ends(pair.following(scan=scan), lambda: pair.old(f"set {key} 7"))
+    assert [pair.ours.ask("get", key)] == written
+    with pytest.raises(ConfigError, match="an application has written"):
+        pair.from_server(scan=scan)
+    assert [pair.ours.ask("get", key)] == written
+
+
+def test_a_long_import_raises_no_false_alarm(pair):
     with pair.following():
         for seed in range(10):
             write(pair.theirs, seed, 20)
