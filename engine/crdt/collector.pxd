@@ -48,7 +48,7 @@ cdef class Collector(CompactionFilter):
     cdef int _note_unsettled(self) noexcept nogil
     cdef int _look_at_head(self, Slice key, BlockCache cache) noexcept nogil
     cdef int _drop_kinds(self, Slice key, BlockCache cache) noexcept nogil
-    cdef bint _drop_rows(self) noexcept nogil
+    cdef bint _drop_rows(self, Slice key) noexcept nogil
     cdef int _has_elements(self, Slice key, int kind, BlockCache cache) noexcept nogil
     cdef int _look_at_element(self, const Merge* m, BlockCache cache) noexcept nogil
     cdef int _find_settled(self, Slice key, BlockCache cache) noexcept nogil

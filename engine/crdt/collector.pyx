@@ -14,9 +14,9 @@ from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    KIND_ENDED, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_USER, YIELD_MARK, Element, Head, Row,
-    element_decode, element_encode, element_free, element_init, element_key, head_decode, head_encode, head_free,
-    head_hides_writes, head_init, put_entry_key, register_deadline, row_live,
+    KIND_ENDED, PACK_HEADER, SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FREEING, SPACE_SYSTEM, SPACE_USER, YIELD_MARK, Element,
+    Head, Row, element_decode, element_encode, element_free, element_init, element_key, head_decode, head_encode,
+    head_free, head_hides_writes, head_init, put_entry_key, register_deadline, row_live,
 )
 from everwrite.crdt.ttl.field_ends cimport FIELD_CUT_ORIGIN, field_run_origin
 from everwrite.crdt.ttl.lifetimes cimport collect_lifetime, find_ttl_entry
@@ -37,6 +37,11 @@ cdef enum:
     COUNTER_BITS = 16            # of a timestamp
     RETIRED_AFTER_MS = 3600000
     SKIPPED_MARKERS_MAX = 4096   # in the search for a collection's first element
+
+
+cdef inline bint _names_script(Slice key) noexcept nogil:
+    """Other emptied system registers stay: they are few, and a node that was rolled back has to learn of them."""
+    return key.size > 16 and key.data[0] == SPACE_SYSTEM and memcmp(key.data + 1, b"scripts/loaded/", 15) == 0
 
 
 cdef inline bint _remembers_defeat(const Head* head, const Row* row, const Vector* horizon) noexcept nogil:
@@ -156,6 +161,9 @@ cdef class Collector(CompactionFilter):
             return Collected.KEPT if self._is_spared(key) else self._look_at_head(key, cache)
         if key.data[0] == SPACE_ELEMENT:
             return self._look_at_element(m, cache)
+        if _names_script(key) and head_decode(&self.head, merge_value(m)) == Status.OK and not self.head.value.size:
+            self.horizon = &self.horizons.base
+            return Collected.DROPPED if self._is_settled() else Collected.KEPT
         return Collected.KEPT
 
     # ---- what lies behind the horizon ----
@@ -251,7 +259,7 @@ cdef class Collector(CompactionFilter):
             status = self._drop_kinds(key, cache)
         if status < 0:
             return status
-        changed |= status | self._drop_rows()
+        changed |= status | self._drop_rows(key)
         if deleted.timestamp and vector_covers(self.horizon, deleted.origin, deleted.timestamp):
             # Every update that it defeats has arrived.
             self.head.deleted, changed = Dot(0, 0), True
@@ -288,7 +296,7 @@ cdef class Collector(CompactionFilter):
         self.head.collection_count = kept
         return status
 
-    cdef bint _drop_rows(self) noexcept nogil:
+    cdef bint _drop_rows(self, Slice key) noexcept nogil:
         """Remove the rows that the horizon covers. Returns whether the head changed."""
         cdef Row* row
         cdef bint changed = False
@@ -307,6 +315,8 @@ cdef class Collector(CompactionFilter):
             if not _is_redundant(&self.head, row, self.horizon):
                 self.head.rows[kept] = row[0]
                 kept += 1
+            elif self.forgotten is not None:
+                self.forgotten.raise_collected(key, row.context)
         self.head.size = kept
         return changed or kept != size
 

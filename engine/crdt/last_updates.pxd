@@ -18,6 +18,10 @@ cdef bint has_ended_by_expiry(const Head* head, uint64_t newest, const Vector* k
 cdef uint64_t forgettable_update(const Head* head, const Vector* known) noexcept nogil
 
 
+cdef enum:
+    COLLECTED_BUCKETS = 4096
+
+
 cdef struct ForgottenNote:
     uint64_t key_hash
     uint64_t timestamp                  # 0: the cell is free
@@ -30,7 +34,11 @@ cdef class ForgottenUpdates:
     cdef readonly uint64_t count        # of all calls of `note`
     cdef readonly uint64_t lost         # the newest timestamp for which the table had no room
     cdef public dict saved              # timestamps by key hash, from earlier processes and other nodes
+    cdef uint64_t collected[COLLECTED_BUCKETS]  # by key hash, the newest timestamp in a row that was collected
+    cdef public uint64_t collected_before       # the same for all keys and earlier processes
 
     cdef void note(self, Slice key, uint64_t timestamp) noexcept nogil
+    # Record that a key's context has lost a row, or pass 0. Returns an upper bound of all rows that it has lost.
+    cdef uint64_t raise_collected(self, Slice key, uint64_t timestamp) noexcept nogil
     # The timestamp of the stored key's newest forgotten update; 0: there is no note.
     cdef uint64_t timestamp_of(self, Slice key) except? 0

@@ -3,6 +3,7 @@ from typing import final
 @final
 class ForgottenUpdates:
     saved: dict[int, int]
+    collected_before: int
     @property
     def count(self) -> int: ...
     @property

@@ -5,7 +5,7 @@ from cpython.pythread cimport (
     WAIT_LOCK, PyThread_acquire_lock, PyThread_allocate_lock, PyThread_free_lock, PyThread_release_lock,
 )
 from libc.stdint cimport uint64_t
-from libc.stdlib cimport calloc, free, malloc
+from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.kind_traits cimport TRAITS
@@ -121,6 +121,13 @@ cdef class ForgottenUpdates:
         self.count += 1
         PyThread_release_lock(self.lock)
 
+    cdef uint64_t raise_collected(self, Slice key, uint64_t timestamp) noexcept nogil:
+        cdef uint64_t* newest = &self.collected[hash64(key, 0) % COLLECTED_BUCKETS]
+        PyThread_acquire_lock(self.lock, WAIT_LOCK)
+        timestamp = newest[0] = max(newest[0], timestamp, self.collected_before)
+        PyThread_release_lock(self.lock)
+        return timestamp
+
     cdef uint64_t timestamp_of(self, Slice key) except? 0:
         cdef uint64_t key_hash = hash64(key, 0)
         cdef uint64_t saved = self.saved.get(key_hash, 0) if self.saved else 0
@@ -131,17 +138,12 @@ cdef class ForgottenUpdates:
 
     def newer_than(self, uint64_t timestamp):
         """The timestamps of this process's notes from after `timestamp`, by key hash."""
-        cdef ForgottenNote* found = <ForgottenNote*>malloc(NOTES_MAX * sizeof(ForgottenNote))
-        cdef size_t i, size = 0
-        if found == NULL:
-            raise MemoryError("out of memory")
+        cdef bytes copy
+        cdef ForgottenNote note
         PyThread_acquire_lock(self.lock, WAIT_LOCK)
-        for i in range(NOTES_MAX):
-            if self.notes[i].timestamp > timestamp:
-                found[size] = self.notes[i]
-                size += 1
-        PyThread_release_lock(self.lock)
         try:
-            return {found[i].key_hash: found[i].timestamp for i in range(size)}
+            copy = (<char*>self.notes)[: NOTES_MAX * sizeof(ForgottenNote)]
         finally:
-            free(found)
+            PyThread_release_lock(self.lock)
+        cdef ForgottenNote* notes = <ForgottenNote*><char*>copy
+        return {note.key_hash: note.timestamp for note in notes[:NOTES_MAX] if note.timestamp > timestamp}

@@ -19,5 +19,3 @@ cdef int discard_writes(Keyspace keys, Replacement loser, int mask, int rule) no
 # Record that this store's updates of `key` since its timestamp `after`, a delete and then any writes, are one
 # replacement. They must all be in the atomic group that is open.
 cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept nogil
-# The same for a key that a transaction has deleted at `after`, unless it is still missing or a replacement already.
-cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after) noexcept nogil

@@ -72,6 +72,7 @@ cdef class Maintenance:
 
     cdef object prepare(self):
         self.keys.lsm.table_bytes = min(self.keys.lsm.table_bytes, self.disk.table_bytes)
+        self.forgotten.collected_before = max(self.keys.horizon.highest.values(), default=0)
         self.compactor = Compactor(
             self.keys.lsm, partial(flushed_horizon, self.keys),
             partial(new_collector, self.keys, forgotten=self.forgotten), self.disk.reserve,

@@ -10,7 +10,7 @@ from tests.combination.findings import until
 
 DATABASE = 14  # no lane has it
 OLD = [f"old{number}" for number in range(2000)]
-KEYS = "visitors", "mailed", "stock", "profile", "login"
+KEYS = "visitors", "mailed", "stock", "profile", "login", "{top}", "{top}:base"
 
 
 def is_possible(shape):
@@ -26,13 +26,18 @@ def race(run, rng, fault):
     def check(region):
         ask = partial(cluster.command, region, DATABASE)
         found = ask("EXISTS", "visitors", "mailed"), ask("GET", "stock"), json.loads(ask("JSON.GET", "profile") or "0")
-        if found != (0, b"100", {"a": 1, "b": 2}):
+        if (*found, ask("ZRANGE", "{top}", 0, -1)) != (0, b"100", {"a": 1, "b": 2}, [b"base", other.encode()]):
             raise Refused(f"{region}: {found}")
         return True
 
     def merge(region, patch):
         with Connection(cluster.first_up(region), DATABASE, "ONE") as connection:  # at other levels it is ordered
             return connection.call("JSON.MERGE", "profile", "$", patch)
+
+    def rebuild(region):
+        writes = ("ZUNIONSTORE", "{top}", 1, "{top}:base"), ("ZINCRBY", "{top}", 2, region)
+        with Connection(cluster.first_up(region), DATABASE) as connection:
+            return connection.pipeline([("MULTI",), *writes, ("EXEC",)])
 
     def is_refused(node):
         with Connection(node, DATABASE) as connection, suppress(Rejected):
@@ -43,7 +48,8 @@ def race(run, rng, fault):
     until(lambda: not any(map(is_refused, cluster.up())), "the user replicates")
     here("PFADD", "visitors", *OLD)
     here("BF.MADD", "mailed", *OLD)
-    until(lambda: there("EXISTS", "visitors", "mailed") == 2, "the sketches replicate")
+    here("ZADD", "{top}:base", 1, "base")
+    until(lambda: there("EXISTS", "visitors", "mailed", "{top}:base") == 3, "the keys replicate")
     near, far = ([node for node in cluster.nodes if (node.region == other) == side] for side in (False, True))
     cluster.network.block({pair for a in near for b in far for pair in ((a.name, b.name), (b.name, a.name))})
     here("DEL", "visitors", "mailed")
@@ -51,12 +57,14 @@ def race(run, rng, fault):
     here("EW.BCOUNTER", "stock", "MIN", 0, "ADD", 100)
     until(partial(merge, FIRST_REGION, '{"a":1}'), "a patch is merged")
     here("SET", "login", "lost", "EX", 86400)
+    until(partial(rebuild, FIRST_REGION), "a ranking is rebuilt")
     there("PFADD", "visitors", *(f"new{number}" for number in range(200)))
     there("BF.ADD", "mailed", "new")
     there("ACL", "SETUSER", "contractor", "~report:*")
     there("DECRBY", "stock", 3)
     until(partial(merge, other, '{"b":2}'), "a patch is merged")
     there("SET", "login", "won")
+    until(partial(rebuild, other), "a ranking is rebuilt")
     cluster.network.heal(reset=False)
     until(lambda: all(map(check, cluster.regions)), "the races merge")
     until(lambda: all(map(is_refused, cluster.up())), "the revocation wins")

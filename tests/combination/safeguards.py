@@ -1,4 +1,4 @@
-"""Checks that a script's messages are bounded, and that a webhook's credentials appear in no output."""
+"""Checks that a script's messages are bounded, a webhook's credentials are hidden, and WATCH sees undone changes."""
 
 import socket
 
@@ -54,12 +54,30 @@ def outputs_with_the_secret(cluster, node):
     return [name for name, output in outputs.items() if SECRET in str(output)]
 
 
+def exec_after_an_undone_change(cluster, node):
+    """The reply to EXEC in a session, after its watched key was created and deleted, and all nodes have compacted."""
+
+    def attempt():
+        with Connection(node, DATABASE) as connection:
+            connection.pipeline([("EW.TOKEN", ""), ("WATCH", "undone")])
+            cluster.command(node.region, DATABASE, "SET", "undone", 1)
+            cluster.command(node.region, DATABASE, "DEL", "undone")
+            for each in cluster.nodes:
+                with Connection(each) as operator:
+                    operator.call("EW.COMPACT")
+            return connection.pipeline([("MULTI",), ("DEL", "undone"), ("EXEC",)])
+
+    return until(attempt, "the transaction runs")[-1]
+
+
 def check(run, rng, fault):
     cluster = run.cluster
     cluster.wait_ready()
     node = rng.choice(cluster.nodes)
     if (found := outcome_of_a_flood(cluster, node)) != (True, 0, b"end"):
         run.report("a script's messages count towards a limit", node.name, repr(found))
+    if (reply := exec_after_an_undone_change(cluster, node)) is not None:
+        run.report("WATCH sees a change that was undone", node.name, repr(reply))
     if shown := outputs_with_the_secret(cluster, node):
         run.report("a webhook's credentials are hidden", node.name, repr(shown))
     with fault:

@@ -35,6 +35,7 @@ SCHEDULES = Path(__file__).parent / "schedules"
         pytest.param(7150, [], marks=pytest.mark.soak),  # a spare takes a node's place; a resync and lost changes
         pytest.param(7151, [], marks=pytest.mark.soak),  # a stop amid a WATCH, a lost stand-in, messages in a backlog
         pytest.param(7152, [], marks=pytest.mark.soak),  # a flood of messages, a webhook's secret, and new disks
+        pytest.param(7153, [], marks=pytest.mark.soak),  # writes and a revocation race across a partition
         pytest.param(7111, [], marks=pytest.mark.soak),  # a leader stays without its uplink, amid a move and a kill
         pytest.param(6000639, [], marks=pytest.mark.soak),  # a flush at a home that then fails over
         pytest.param(6000908, [], marks=pytest.mark.soak),  # a region is added while its only peer is down

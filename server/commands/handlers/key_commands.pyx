@@ -89,7 +89,7 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
             status = op_clear(store.keyspace, call.args[i])     # the enclosing command replaces the key
         else:
             status = delete_key(store, call, call.args[i]) or delete_unseen(store, call, call.args[i])
-            note_deletion(store.keyspace, call.args[i])
+            note_deletion(store.keyspace, call.args[i], store.keyspace.last_timestamp(), False)
         if status < 0:
             break
         removed += status

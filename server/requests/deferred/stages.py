@@ -158,7 +158,8 @@ class Stages:
         words, writes, ages = command.words, is_write(command.words), {}
         if command.positions:
             await self.sessions.reach(command.positions, () if writes else keys, deadline)
-            if writes and (row := row_of(words)) is not None:
+            # The reactor does this for a transaction, whose WATCH must not take it for a change.
+            if writes and (row := row_of(words)) is not None and row.sent_as != "exec":
                 self.sessions.write_after(command.positions, keys_of(words), creates=row.may_create)
         if has_flag(words, "resolves"):
             with suppress(TokenError):  # the command reports it

@@ -684,8 +684,8 @@ cdef class Executor:
         # Sessions and enclosing commands read their keys where they cannot miss.
         if call.restarts and (c.session.causal or not command.restarts):
             ready = self.disk_waits.readahead.has_keys(command, call.args, call.count)
-        if ready and c.session.causal and is_data_command(command, &c.parser):
-            ready = session_begin(self.store, self.levels, c, command, &self.frame.seen)
+        if ready and (c.session.causal or c.session.seen.size) and is_data_command(command, &c.parser):
+            ready = session_begin(self.store, self.levels, c, command, call, &self.frame.seen)
         # A session's dependencies are no write of the command.
         before = self.store.keyspace.last_timestamp()
         if ready:

@@ -82,7 +82,7 @@ cdef class ForwardedBatches:
         `view` is the `KeyMap.view` that maps such keys.
         `selectable`: for a client of another region, the id of each database there. Raises ValueError for a bad one.
         `gate`: a `MessageGate` for the commands' messages and keyspace events.
-        `after`: with a `trace`, the positions of a session, which scripts record in the keys that they change.
+        `after`: the positions of a session, which transactions and scripts record in their keys.
         `clients`: where each client's commands end, so that the batch can be split; see routing/shared_batches.pxd.
         `region`: a positive number for the region of its clients, if that is another one.
         """
@@ -110,9 +110,8 @@ cdef class ForwardedBatches:
             client = self.executor.connections.client_of(c)
             client.trace, client.gate = trace, gate
         cdef bint intact = session_adopt(c, view if is_database_id(view) else 0, bytes_slice(user), False)
-        if trace is not None and after:
-            for origin, timestamp in after.items():
-                intact &= session_raise(c, origin, timestamp)
+        for origin, timestamp in (after or {}).items():
+            intact &= session_raise(c, origin, timestamp)
         if not intact:
             self.executor.connections.drop(c)
             raise MemoryError("out of memory")

@@ -5,8 +5,9 @@ from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.state cimport SPACE_USER, ContextWalk, Row, context_next, context_walk
 from everwrite.replica.repair.read_repair cimport put_dependencies
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record, noop_watch
 from everwrite.server.commands.resp.dispatch cimport (
-    FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
+    FAMILY_WRITE, KEY_BYTES_MAX, Call, Command, KeyWalk, keys_begin, keys_next,
 )
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.routing.levels cimport HOME_ARRIVING, Levels
@@ -14,23 +15,28 @@ from everwrite.util.coding cimport Slice
 
 
 cdef bint session_begin(
-    Store store, Levels levels, const Connection* c, const Command* command, Vector* seen
+    Store store, Levels levels, const Connection* c, const Command* command, Call* call, Vector* seen
 ) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
     cdef int order = vector_compare(&store.keyspace.applied, &c.session.seen)
+    cdef NoopProbe probe
     seen.size = 0
-    if order != EQUAL and order != AFTER:
+    if order != EQUAL and order != AFTER and c.session.causal:
         return False
-    while keys_next(&walk):
+    while c.session.causal and keys_next(&walk):
         if not session_read(store, levels, walk.key, seen):
             return False
     if command.family != FAMILY_WRITE or (<GuardedClock>store.clock).refuses_writes:
         return True
     walk = keys_begin(command, c.parser.args, c.parser.count)
     while keys_next(&walk):
-        # As `Row.may_create`. A failure, such as a full disk, is reported by the slow path.
+        if command.encloses:
+            noop_watch(call, walk.key)  # its WATCH may have run at another node
+        probe = noop_probe(store.keyspace, call, walk.key)
+        # As `Row.may_create`. A failure, such as a full disk, is reported by the slow path, or by the write itself.
         if put_dependencies(store, walk.key, &c.session.seen, command.creates or command.spec_count > 1) < 0:
-            return False
+            return not c.session.causal
+        noop_record(store.keyspace, &probe)
     return True
 
 

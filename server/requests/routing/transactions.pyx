@@ -243,8 +243,7 @@ cdef class Transactions:
             return
         reply_array(&writer, call.count + 1)
         _put_word(&writer, b"EW.VERSIONS")
-        # A session's write first records its token in the keys, which extends their contexts.
-        _put_word(&writer, b"STATE" if c.session.causal else b"HISTORY")
+        _put_word(&writer, b"HISTORY")
         reply_raw(&writer, t.keys.data + t.watched_bytes, t.keys.size - t.watched_bytes)
         if writer.failed:
             c.request.size = 0

@@ -3,13 +3,15 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.stdlib cimport bsearch, free, malloc, qsort
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcpy
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.databases cimport DATABASES, is_database_id
-from everwrite.crdt.state cimport ContextWalk, Sum, context_next, context_walk
+from everwrite.crdt.last_updates cimport ForgottenUpdates
+from everwrite.crdt.state cimport ContextWalk, Head, Sum, context_next, context_walk
+from everwrite.crdt.ttl.lifetimes cimport newest_added
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
-from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.key_commands cimport run_deadline
 from everwrite.server.commands.handlers.noop_writes cimport (
@@ -32,6 +34,7 @@ from everwrite.util.coding cimport (
     reader_left, reader_of,
 )
 from everwrite.util.decimals cimport parse_integer
+from everwrite.util.slice_order cimport compare_slices
 from everwrite.util.status cimport Status
 
 cdef enum:
@@ -39,6 +42,8 @@ cdef enum:
     EXEC_FIRST_KEY = 4
     DIGEST_BYTES = 16
     DOT_BYTES = 16
+
+cdef uint64_t WAS_EXPIRED = <uint64_t>1 << 63   # in the first pair of a version
 
 
 cdef struct Group:
@@ -57,24 +62,30 @@ cdef struct Group:
 
 # -- versions
 #
-# A version is the digest of a key's live state, which is the same at every replica, and optionally its causal context
-# as origin and timestamp pairs. The digest shows expiry, and the context shows changes that were undone.
+# A version is the digest of a key's live state, which is the same at every replica, and then its causal context as
+# origin and timestamp pairs. The digest shows expiry, and the context shows changes that were undone. The first pair
+# has the origin 0, and a timestamp below that of every update that is still to come, for when those are collected.
 
-cdef int _put_version(Keyspace keys, Slice key, bint with_context, Buffer* out) noexcept nogil:
+cdef uint64_t _collected_until(Store store) noexcept nogil:
+    """An upper bound of the loaded key's updates that were garbage collected, here or at the source of a copy."""
+    cdef uint64_t here = (<ForgottenUpdates>store.maintenance.forgotten).raise_collected(store.keyspace.loaded_key(), 0)
+    cdef uint64_t stable = stamp_basis(store.keyspace, buffer_slice(&store.keyspace.key), False)
+    return max(here, min(store.keyspace.policies_since, stable))
+
+
+cdef int _put_version(Store store, Slice key, Buffer* out) noexcept nogil:
     cdef KeyMark mark
-    cdef ContextWalk walk
     cdef Dot dot
-    cdef int failed, status = load_mark(keys, key, &mark)
+    cdef int failed, status = load_mark(store.keyspace, key, &mark)
     if status < 0:
         return status
+    cdef uint64_t since = stamp_basis(store.keyspace, buffer_slice(&store.keyspace.key), True)
+    cdef uint64_t flag = WAS_EXPIRED if store.keyspace.expired else 0
+    cdef ContextWalk walk = context_walk(&store.keyspace.head, store.keyspace.background())
     failed = put_u64(out, mark.digest.low) | put_u64(out, mark.digest.high)
-    # Removing a key that has already expired is no change.
-    if with_context and not keys.expired:
-        # A context is never empty.
-        failed |= put_u64(out, 0) | put_u64(out, 0)
-        walk = context_walk(&keys.head, keys.background())
-        while context_next(&walk, &dot):
-            failed |= put_u64(out, dot.origin) | put_u64(out, dot.timestamp)
+    failed |= put_u64(out, 0) | put_u64(out, max(since, _collected_until(store)) | flag)
+    while context_next(&walk, &dot):
+        failed |= put_u64(out, dot.origin) | put_u64(out, dot.timestamp)
     return Status.ERR_MEMORY if failed else Status.OK
 
 
@@ -87,50 +98,52 @@ cdef bint _covers(Slice version, uint64_t origin, uint64_t timestamp) noexcept n
     return timestamp == 0
 
 
-cdef int _has_changed(Keyspace keys, Call* call, Slice key, Slice version) noexcept nogil:
+cdef int _has_changed(Store store, Call* call, Slice key, Slice version) noexcept nogil:
     """1 if a key differs from a version by more than no-op writes, 0 if not, or a negative Status."""
     cdef KeyMark mark
     cdef Sum digest = Sum(load_u64(version.data), load_u64(version.data + 8))
-    cdef bint with_context = version.size > DIGEST_BYTES, noops = False
-    cdef const NoopRun* run
-    cdef size_t i
-    cdef int status = load_mark(keys, key, &mark)
+    cdef const Head* head = &store.keyspace.head
+    cdef uint64_t own = store.keyspace.own_origin
+    cdef int status = load_mark(store.keyspace, key, &mark)
     if status < 0:
         return status
-    if not same_digest(mark.digest, digest):
-        run = noop_run_ending_at(call, key, &mark)
-        if run == NULL:
-            return 1
-        # The version is from the start of the run, or from within it.
-        if same_digest(run.before.digest, digest):
-            noops = not with_context or _covers(version, keys.own_origin, run.before.written)
-        else:
-            noops = _covers(version, keys.own_origin, run.first)
-        if not noops:
-            return 1
-    elif status == 0 and (run := noop_run_ending_at(call, key, &mark)) != NULL:
-        noops = _covers(version, keys.own_origin, run.before.written)   # deletes of the missing key
-    for i in range(keys.head.size if with_context else 0):
-        if noops and keys.head.rows[i].origin == keys.own_origin:
-            continue
-        if not _covers(version, keys.head.rows[i].origin, keys.head.rows[i].context):
+    if version.size == DIGEST_BYTES:    # of release 0.6
+        return not same_digest(mark.digest, digest)
+    # The version is from the start of the run of no-op writes, or from within it.
+    cdef const NoopRun* run = noop_run_ending_at(call, key, &mark)
+    cdef bint noops = run != NULL and _covers(
+        version, own, run.before.written if same_digest(run.before.digest, digest) else run.first
+    )
+    if not (noops or same_digest(mark.digest, digest)):
+        return 1
+    cdef uint64_t since = load_u64(version.data + DIGEST_BYTES + 8)
+    if 0 < since & ~WAS_EXPIRED < _collected_until(store):
+        return 1
+    cdef Dot added = newest_added(head)
+    if since & WAS_EXPIRED:
+        # The removal of a key that had already expired is no change, and it writes no new dot.
+        return not _covers(version, added.origin, added.timestamp) or (
+            head.has_register and not noops and not _covers(version, head.dot.origin, head.dot.timestamp)
+        )
+    cdef size_t i
+    for i in range(head.size):
+        if not (noops and head.rows[i].origin == own or _covers(version, head.rows[i].origin, head.rows[i].context)):
             return 1
     return 0
 
 
 cdef void run_versions(Store store, Call* call) noexcept nogil:
-    cdef bint with_context = is_word(call.args[1], b"HISTORY")
     cdef int status = Status.OK
     cdef Buffer version
     cdef size_t i = 2
-    if not with_context and not is_word(call.args[1], b"STATE"):
+    if not is_word(call.args[1], b"HISTORY") and not is_word(call.args[1], b"STATE"):   # the latter from release 0.6
         reply_syntax_error(call.reply)
         return
     buffer_init(&version)
     while i < call.count and status == Status.OK:
         version.size = 0
         noop_watch(call, call.args[i])
-        status = _put_version(store.keyspace, call.args[i], with_context, &version)
+        status = _put_version(store, call.args[i], &version)
         if status == Status.OK and put_slice(call.scratch, buffer_slice(&version)):
             status = Status.ERR_MEMORY
         i += 1
@@ -152,7 +165,7 @@ cdef bint _is_current(Store store, Call* call, Slice versions) noexcept nogil:
         if reader.failed or at == call.count or version.size < DIGEST_BYTES or version.size % DOT_BYTES:
             reply_error(call.reply, b"ERR EW.EXEC: the versions are not those of EW.VERSIONS for the first keys")
             return False
-        changed = _has_changed(store.keyspace, call, call.args[at], version)
+        changed = _has_changed(store, call, call.args[at], version)
         at += 1
     if changed < 0:
         reply_status(call.reply, changed)
@@ -210,7 +223,7 @@ cdef void _perform(Store store, Call* call, Group* group, size_t first_key) noex
         reply_status(call.reply, Status.ERR_MEMORY)
         return
     memcpy(group.keys, call.args + first_key, group.key_count * sizeof(Slice))
-    qsort(group.keys, group.key_count, sizeof(Slice), _compare)
+    qsort(group.keys, group.key_count, sizeof(Slice), compare_slices)
     parser_init(&group.parser)
     count = _check(group)
     if count >= 0 and _is_current(store, call, group.versions):
@@ -219,14 +232,6 @@ cdef void _perform(Store store, Call* call, Group* group, size_t first_key) noex
         call.misses = group.call.misses
     parser_free(&group.parser)
     free(group.keys)
-
-
-cdef int _compare(const void* left, const void* right) noexcept nogil:
-    cdef const Slice* one = <const Slice*>left
-    cdef const Slice* other = <const Slice*>right
-    if one.size != other.size:
-        return -1 if one.size < other.size else 1
-    return memcmp(one.data, other.data, one.size) if one.size else 0
 
 
 cdef int _next_command(Group* group) noexcept nogil:
@@ -291,7 +296,7 @@ cdef bint _is_declared(Group* group, const Command* command) noexcept nogil:
                 reply_status(call.reply, Status.ERR_MEMORY)
                 return False
             key = buffer_slice(call.scratch)
-        if bsearch(&key, group.keys, group.key_count, sizeof(Slice), _compare) == NULL:
+        if bsearch(&key, group.keys, group.key_count, sizeof(Slice), compare_slices) == NULL:
             reply_error_about(call.reply, b"ERR EW.GROUP: the key '", walk.key, b"' is not declared")
             return False
     return True
@@ -366,7 +371,7 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
     call.aborted |= trial
     cdef bint commits = fits and status >= 0 and not (call.reply.failed or call.aborted)
     if group.writes:
-        status = steps_end(store.keyspace, commits) or status
+        status = steps_end(store, commits) or status
     if group.writes and (status < 0 or not commits):
         atomic_rollback(store.keyspace)
     elif group.writes:

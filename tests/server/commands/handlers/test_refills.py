@@ -120,19 +120,35 @@ def test_an_empty_result_leaves_a_value_that_has_not_arrived(both, store):
 
 
 @pytest.mark.parametrize(
-    ("refill", "read", "merged"),
+    ("refill", "read", "newer"),
     [
-        ("hsetex k ex 500 fields 1 f 1 / hincrby k n 1", "hget k n", b"2"),
-        ("""json.set k $ '{"n":0}' / json.numincrby k $.n 1""", "json.get k $.n", b"[2]"),
-        ("sunionstore k j / sadd k @", "scard k", 3),
+        ("del k / hsetex k ex 500 fields 1 f 1 / hincrby k f @", "hget k f", b"3"),
+        ("""del k / json.set k $ '{"n":0}' / json.numincrby k $.n @""", "json.get k $.n", b"[2]"),
+        ("del k / setbit k 900000@ 1", "bitcount k", 1),
+        ("del k / sunionstore k j / sadd k @", "scard k", 2),
+        ("sunionstore k j / sadd k @ / sunionstore k j k / sadd k 0", "scard k", 3),
+        ("zunionstore k 1 j / zincrby k @ x", "zscore k x", b"3"),
+        ("copy j k replace / pexpireat k 900000000000@", "pexpiretime k", 9000000000002),
+        ("sunionstore k j / sadd k @ / srem k x 2", "exists k", 0),
     ],
-    ids=["field ttl", "json", "stored result"],
 )
-def test_some_refills_lose_only_in_part(both, refill, read, merged):
+def test_a_refill_loses_with_its_increments_and_later_writes(both, refill, read, newer):
     east, west = both
     east("sadd", "j", "x")
     exchange(east.store, west.store)
-    east.run(f"multi / del k / {refill.replace('@', 'a')} / exec")
-    west.after(east).run(f"multi / del k / {refill.replace('@', 'b')} / exec")
+    east.run(f"multi / {refill.replace('@', '1')} / exec")
+    west.after(east).run(f"multi / {refill.replace('@', '2')} / exec")
     exchange(east.store, west.store)
-    assert [region.run(read) for region in both] == [[merged]] * 2
+    assert [region.run(read) for region in both] == [[newer]] * 2
+    assert east.store.digest() == west.store.digest()
+
+
+def test_a_replacement_that_a_script_has_rolled_back_is_none(both):
+    east, west = both
+    east("sadd", "j", "x")
+    exchange(east.store, west.store)
+    undone = "redis.call('sunionstore', 'k', 'j'); return string.rep('x', 1e9)"
+    for region, member in ((east, "a"), (west, "b")):
+        region.run(f'multi / eval "{undone}" 2 k j / sadd k {member} / exec')
+    exchange(east.store, west.store)
+    assert [region("smembers", "k") for region in both] == [[b"a", b"b"]] * 2

@@ -20,7 +20,7 @@ from tests.support.differential import Word, decode
 from tests.support.doubles.leased import ALL, BITS, PARTITIONS, Leased
 from tests.support.doubles.leveled import HELD, Leveled, silent
 from tests.support.serving import Peer, Serving, request, ticking
-from tests.support.stores import exchange
+from tests.support.stores import collect_garbage, exchange
 
 RUN_ON_ARGUMENT = "redis.call('incr', KEYS[1]) return redis.pcall(ARGV[1], ARGV[2])"
 
@@ -197,6 +197,22 @@ def test_scripts_sent_by_eval_take_bounded_room(tmp_path: Path) -> None:
         assert len(host.store.system_items(b"scripts/seen/")) == SEEN_SETS * SEEN_WAYS
         assert host.frontend.scripts.cached_scripts < len(bodies) / 2
         assert ask(host, "SCRIPT", "EXISTS", loaded, *map(sha_of, (bodies[-1], bodies[0], large))) == [1, 1, 0, 0]
+
+
+def test_a_flushed_script_leaves_nothing_once_every_replica_has_the_flush(tmp_path: Path) -> None:
+    with ticking(tmp_path / "one") as one, ticking(tmp_path / "two") as two:
+        again, gone = (ask(one, "SCRIPT", "LOAD", f"return {number}") for number in (1, 2))
+        collect_garbage(one.store, two.store)
+        ask(one, "SCRIPT", "FLUSH")
+        ask(one, "SET", "k", 1)  # only a write of a key advances the horizon
+        one.store.compact_all(keep_log=True)
+        assert len(one.store.system_items(b"scripts/loaded/")) == 2
+        collect_garbage(one.store, two.store)
+        assert one.store.system_items(b"scripts/loaded/") == two.store.system_items(b"scripts/loaded/") == []
+        ask(two, "SCRIPT", "LOAD", "return 1")
+        collect_garbage(one.store, two.store)
+        assert [ask(host, "SCRIPT", "EXISTS", again, gone) for host in (one, two)] == [[1, 0]] * 2
+        assert not one.store.verify().damages
 
 
 def test_concurrent_changes_converge(tmp_path: Path) -> None:

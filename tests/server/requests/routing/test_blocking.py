@@ -160,7 +160,7 @@ def test_a_replicated_push_wakes_a_client(region: Wired) -> None:
 
 def test_a_session_blocks_through_a_follower(region: Wired) -> None:
     peer = region.connect()
-    region.run(peer, f"ew.token {encode_token({})}")
+    region.run(peer, f"ew.token {encode_token({}).decode()}")
     peer.send(request("blpop", "q", 0))
     region.settle(lambda: region.leader.count("blocking_keys"))
     region.run(region.connect(), "rpush q x")

@@ -92,7 +92,8 @@ def test_a_session_does_not_conflict_with_its_own_watch(region: Wired) -> None:
     region.nodes[2].host.store[b"other"] = b"1"
     region.replicate(2, 1)
     peer = region.connect()
-    region.run(peer, f"set a 1 / ew.token {encode_token(region.nodes[2].host.store.applied)}")
+    token = encode_token(region.nodes[2].host.store.applied).decode()
+    assert region.run(peer, f"set a 1 / ew.token {token}") == [b"OK", b"OK"]
     assert region.run(peer, "watch a / multi / incr a / exec")[-1] == [2]
     assert region.run(peer, "watch a / incr a / multi / incr a / exec")[-1] is None
 
