@@ -3,7 +3,9 @@
 from itertools import pairwise, product
 
 import pytest
+import trio
 
+from everwrite.server.requests.homes.forwarding.entries import HomeEntries
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
 from everwrite.server.requests.homes.forwarding.server import HomeServer
 from tests.simulation.harness.disks import EngineDisk
@@ -104,6 +106,26 @@ def test_a_third_region_relays_over_a_lost_link_before_clients_time_out(monkeypa
     assert cluster.unknown == []
 
 
+@pytest.mark.soak
+def test_a_reply_is_given_up_if_its_relay_cannot_supply_the_log(monkeypatch):
+    monkeypatch.setattr(RegionLogs, "_arrive", _never_relayed(RegionLogs._arrive))
+    cluster, replies = Served((1, 1, 1), 1), []
+    cluster.send(cluster.nodes[1], [[b"RPUSH", QUEUE, b"a"]], replies.append)
+    cluster.wait(2)
+    cluster.network.cut_one_way(cluster.nodes[0], cluster.nodes[1])
+    cluster.send(cluster.nodes[1], [[b"LPOP", QUEUE]], replies.append)
+    cluster.wait(20)
+    assert "WRITETIMEOUT" in str(replies[1])
+
+
+def test_a_short_deadline_does_not_start_a_relay():
+    entries = HomeEntries(lambda: {"home": ["home/a"], "third": ["third/b"]}, lambda _: False, lambda: True)
+    entries.failed(0.05, "home", entries.choose(0, "home", "a"), 0)
+    assert entries.choose(1, "home", "a").node == "home/a"
+    entries.failed(3, "home", entries.choose(1, "home", "a"), 1)
+    assert [entries.choose(now, "home", "a").node for now in (3, 7, 9)] == ["third/b", "third/b", "home/a"]
+
+
 @pytest.mark.parametrize("seed", seed_range(sized(1, 5)))
 @pytest.mark.parametrize("sizes", sized([(1, 1, 1)], [(1, 1, 1), (3, 3), (3, 3, 1)]))
 def test_a_failover_of_the_home_repeats_only_its_last_pops(sizes, seed):
@@ -143,6 +165,15 @@ def test_waits_for_one_log_batch_share_their_requests(monkeypatch):
     cluster.wait(2)
     assert len(replies) == 40
     assert set(asked) == {True, False}
+
+
+def _never_relayed(arrive):
+    async def stalled(logs, frontier):
+        if frontier.relayed:
+            await trio.sleep_forever()
+        return await arrive(logs, frontier)
+
+    return stalled
 
 
 async def _at_once(*_):

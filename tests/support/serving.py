@@ -294,7 +294,7 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     arrivals = Arrivals(host.store)
     store, frontend = host.store, host.frontend
     parts = HomeParts(store, "local", {}, coordination, remote, arrivals=arrivals, changed=frontend.set_homes)
-    homes, logs = parts.homes, RegionLogs(store, arrivals, coordination, remote, parts.homes)
+    homes, logs = parts.homes, RegionLogs(store, arrivals, coordination, remote, parts.homes, bool)
     entries = HomeEntries(dict, bool, bool)
     forwarder = HomeForwarder(store, frontend, homes, logs, remote, entries, earliest_ms=int, is_served=bool)
     guard = FenceGuard(store, coordination, homes, Generations(homes.table))

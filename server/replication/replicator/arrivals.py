@@ -18,15 +18,13 @@ from everwrite.server.replication.protocol.stable_positions import missing_posit
 __all__ = ["Arrivals"]
 
 GATE_POLL_SECONDS: Final = 0.05
-FILL_POLL_SECONDS: Final = 0.25
+FILL_POLL_SECONDS: Final = 0.5
 
 
 class Arrivals:
     """Waits for log positions. `admits_states`: see `StateGate.admits`."""
 
-    def __init__(
-        self, store: Database, admits_states: Callable[[Mapping[int, int], bool], bool] = lambda *_: False
-    ) -> None:
+    def __init__(self, store: Database, admits_states: Callable[[Mapping[int, int]], bool] = lambda _: False) -> None:
         self._admits_states = admits_states
         self._store = store
         # An event may be that of several waits: then it comes with the first of them.
@@ -51,11 +49,7 @@ class Arrivals:
     async def reach_transactions(self, positions: Mapping[int, int], seconds: float) -> None:
         """Wait until states with these `Store.transaction_positions` may be joined. Raises `ReadTimeout`."""
         deadline = trio.current_time() + seconds
-        while (
-            positions
-            and (lack := lack_of(self._store.applied, positions))
-            and not self._admits_states(positions, False)
-        ):
+        while positions and (lack := lack_of(self._store.applied, positions)) and not self._admits_states(positions):
             if (now := trio.current_time()) >= deadline:
                 raise ReadTimeout(
                     f"a transaction of origin {lack.origin:016x} on the key has not replicated to this node yet: "
@@ -68,10 +62,8 @@ class Arrivals:
     async def reach_writes(self, positions: Mapping[int, int]) -> None:
         """Wait until this node's partitions have the writes up to these positions, from logs or from fills."""
         while missing := missing_positions(self._store, positions):
-            with trio.move_on_after(FILL_POLL_SECONDS) as poll:
+            with trio.move_on_after(FILL_POLL_SECONDS):
                 await self.reach(missing)
-            if poll.cancelled_caught:
-                self._admits_states(missing, True)  # has a third region relay a log whose link is lost
 
     async def reach(self, *positions: Mapping[int, int]) -> None:
         """Wait until this node has applied all of these positions; of several, all of any; of none, for ever."""

@@ -480,12 +480,14 @@ class Replicator:
         readers = self.leases.readers(now, replicas, answers)
         return self.region.ask(now, question, answers, deadline, readers), self.finish(now, stirred=False)
 
-    def admits_states(
-        self, now: float, positions: Mapping[int, int], patient: bool = False
-    ) -> tuple[bool, list[Effect]]:
+    def admits_states(self, now: float, positions: Mapping[int, int]) -> tuple[bool, list[Effect]]:
         """Whether states with these transaction positions may be joined now; see `StateGate.admits`."""
-        admitted = self._state_gate.admits(now, positions, patient=patient)
-        return admitted, self.path.take_effects(self._stopping or self.path.failed)
+        return self._state_gate.admits(now, positions), self.path.take_effects(self._stopping or self.path.failed)
+
+    def request_backfills(self, now: float, positions: Mapping[int, int]) -> list[Effect]:
+        """See `StateGate.request`."""
+        self._state_gate.request(now, positions)
+        return self.path.take_effects(self._stopping or self.path.failed)
 
     def change_ring(self, now: float, change: Change) -> tuple[Request, list[Effect]]:
         """Ask for a change of the region's ring; `Request.done` says when it is made, or can't be."""

@@ -63,6 +63,7 @@ class StateGate:
         self._reconciliations, self._partial_copies = reconciliations, partial_copies
         self._store, self._membership, self._region, self._backfills = store, membership, region, backfills
         self._stalls: dict[int, _Stall] = {}
+        self._requested_until: dict[int, float] = {}  # by origin
         # By link, and by the number of an `Answer`; a link has one reconciliation at a time.
         self._deferred: dict[tuple[Receiver | Sender, int | None], deque[WithStates]] = {}
 
@@ -71,11 +72,8 @@ class StateGate:
         """Whether no message is deferred."""
         return not self._deferred
 
-    def admits(self, now: float, positions: Mapping[int, int], *, patient: bool = False) -> bool:
-        """Whether states with these transaction positions may be joined. Call it repeatedly until they may.
-
-        A `patient` caller only has stalled logs backfilled, and never gives them up.
-        """
+    def admits(self, now: float, positions: Mapping[int, int]) -> bool:
+        """Whether states with these transaction positions may be joined. Call it repeatedly until they may."""
         if not (self.enabled and (stalls := self._stalls_of(now, positions))):
             return True
         own = self._membership.identity.region
@@ -87,11 +85,18 @@ class StateGate:
                 stall.request_at = now + REPEAT_SECONDS
                 self._ask_peers({origin: positions[origin]}, remote_only=False)
         patience = UNAVAILABLE_SECONDS if self._membership.relays_logs else UNAVAILABLE_SHARDED_SECONDS
-        unavailable = not patient and all(now - stall.since >= patience for stall in stalls.values())
+        unavailable = all(now - stall.since >= patience for stall in stalls.values())
         if unavailable:
             self.waivers += 1
             self._partial_copies.note_ahead(now, positions)
         return unavailable
+
+    def request(self, now: float, positions: Mapping[int, int]) -> None:
+        """Have these logs backfilled without waiting for them to stall, or renew their backfills."""
+        self._requested_until = {origin: until for origin, until in self._requested_until.items() if until > now}
+        wanted = {origin: at for origin, at in positions.items() if origin not in self._requested_until}
+        self._requested_until |= dict.fromkeys(wanted, now + REPEAT_SECONDS)
+        self._ask_peers(wanted, remote_only=False)
 
     def request_for_neighbour(self, positions: Mapping[int, int]) -> None:
         """Pass a local peer's request on to other regions, to which that peer may have no link."""

@@ -2,6 +2,8 @@
 
 from functools import partial
 
+import trio
+
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import Release
 from everwrite.server.control.rings.ring_host import LocalRing
@@ -140,7 +142,10 @@ class Routing:
         self.coordination.ring_watchers.extend([serial.ring_changed, lambda _moved: across.ring_changed()])
         self.shown = ShownStates(store, messaging.arrivals, across, transport.local_write)
         coordination, remote = self.coordination, self.remote
-        self.logs = logs = RegionLogs(store, messaging.arrivals, coordination, remote, homes)
+        self.logs = logs = RegionLogs(
+            store, messaging.arrivals, coordination, remote, homes,
+            lambda positions: transport.perform(replicator.request_backfills(trio.current_time(), positions)),
+        )  # fmt: skip
         entries = HomeEntries(core.reachable_members, tunnelled, lambda: core.membership.relays_logs)
         self.forwarder = HomeForwarder(
             store, frontend, homes, logs, remote, entries, earliest_ms=self._earliest_ms,

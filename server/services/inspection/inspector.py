@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
     from everwrite.server.control.witness.agent import WitnessAgent
     from everwrite.server.replication.replicator.replication import Replicator
+    from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
     from everwrite.server.requests.homes.lease_agent import LeaseAgent
     from everwrite.server.requests.homes.move_sync import MoveSync
     from everwrite.server.requests.homes.order_steward import OrderSteward
@@ -99,6 +100,7 @@ class InspectedNode(Protocol):
     home_leases: LeaseAgent
     move_sync: MoveSync
     orders: OrderSteward
+    forwarder: HomeForwarder
     takeover: RegionTakeover
     erasures: Erasures
     operations: Operations
@@ -190,7 +192,7 @@ class Inspector:
             **summarize(health["regions"], reports, last_heard, rules),
             "members": self._node.regions.shown(),
             **outage_fields(self._node.takeover, self._view(reports), self._expelled()),
-            "relays_logs": self._node.replicator.membership.relays_logs,
+            "relay_regions": self._node.forwarder.relay_regions(),
             "residency": self._node.residency_status(),
             "erasures": self._node.erasures.problems(),
             "operations": msgspec.to_builtins(_operations_in(reports)[0]),

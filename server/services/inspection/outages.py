@@ -54,7 +54,7 @@ def _serving(status: Any) -> set[str]:
 
 def _is_relayed(status: Any, region: str, home: str) -> bool:
     linked = {(link["from"], link["to"]) for link in status["links"] if link["connected"]}
-    return status.get("relays_logs", False) and any({(region, via), (via, home)} <= linked for via in _serving(status))
+    return any({(region, via), (via, home)} <= linked for via in status.get("relay_regions", ()))
 
 
 def stopped(status: Any) -> Iterator[Finding]:

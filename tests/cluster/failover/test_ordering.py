@@ -87,10 +87,10 @@ def test_a_command_runs_at_the_new_home_although_its_region_lacked_the_last_writ
         before = eventually(round_trips)
         client = redis.Redis(HOST, node.redis_port, retry=Retry(NoBackoff(), 0), socket_timeout=60)
         with lost(cluster, "cut", "r0", "r2"), client:
-            taken = pool.submit(client.set, "lock", 1, nx=True)
-            eventually(lambda: round_trips() != before, what="the command is on its way")
             cluster.command("r0", 0, "SET", "last", 1)
             eventually(lambda: cluster.command("r1", 0, "GET", "last"))
+            taken = pool.submit(client.set, "lock", 1, nx=True)
+            eventually(lambda: round_trips() != before, what="the command is on its way")
             cluster.kill(cluster.up("r0"))
             assert taken.result()
 

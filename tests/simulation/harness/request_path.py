@@ -372,8 +372,8 @@ class RequestPath:
     def is_tunnelled(self, region: str) -> bool:
         return False
 
-    def _admits_states(self, positions: Mapping[int, int], patient: bool) -> bool:
-        admitted, effects = self._replicator.admits_states(self._node.steady, positions, patient)
+    def _admits_states(self, positions: Mapping[int, int]) -> bool:
+        admitted, effects = self._replicator.admits_states(self._node.steady, positions)
         self.perform(effects)
         return admitted
 

@@ -220,9 +220,9 @@ class Transport:
         self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
 
-    def admits_states(self, positions: Mapping[int, int], patient: bool) -> bool:
+    def admits_states(self, positions: Mapping[int, int]) -> bool:
         """Whether states with these transaction positions may be joined now; see `StateGate.admits`."""
-        admitted, effects = self.replicator.admits_states(trio.current_time(), positions, patient)
+        admitted, effects = self.replicator.admits_states(trio.current_time(), positions)
         self.perform(effects)
         return admitted
 

@@ -10,7 +10,9 @@ __all__ = ["Entry", "HomeEntries"]
 
 # After an unanswered request, further ones enter the home through another of its nodes for so long.
 AVOID_SECONDS: Final = 30.0
-# First they go through a third region for so long, after which a silent link has been closed.
+# A shorter wait says more about the request's deadline than about the link.
+SILENCE_SECONDS: Final = 1.5
+# After such a silence, requests first go through a third region for so long. A silent link has been closed by then.
 RELAY_SECONDS: Final = 5.0
 
 
@@ -48,14 +50,22 @@ class HomeEntries:
         """Those that this node can send requests to."""
         return () if self.tunnelled(region) else self._regions().get(region, ())
 
+    def relay_regions(self) -> list[str]:
+        """The other regions that can relay for this node."""
+        return [*filter(self.nodes_of, self._regions())] if self._may_relay() else []
+
+    def relays(self, now: float, home: str) -> list[str]:
+        """The nodes through which a home's requests go at present; none while its own link works."""
+        if self.tunnelled(home) or (now >= self._failures[home].relay_until and self.nodes_of(home)):
+            return []
+        return [each for region in self.relay_regions() if region != home for each in self.nodes_of(region)]
+
     def choose(self, now: float, home: str, node: str) -> Entry | None:
         """The entry for a request to a node of a home. None: there is no way there."""
         failures = self._failures[home]
         nodes, turn = self.nodes_of(home), failures.turn
-        if (not nodes or now < failures.relay_until) and self._may_relay() and not self.tunnelled(home):
-            relays = [each for region in self._regions() if region != home for each in self.nodes_of(region)]
-            if relays:
-                return Entry(relays[turn % len(relays)], turn, relays=True)
+        if relays := self.relays(now, home):
+            return Entry(relays[turn % len(relays)], turn, relays=True)
         if (named := f"{home}/{node}") in nodes and now >= failures.avoid_until:
             return Entry(named, turn)
         return Entry(nodes[turn % len(nodes)], turn) if nodes else None
@@ -65,11 +75,15 @@ class HomeEntries:
         nodes = [each for each in self.nodes_of(home) if each != f"{home}/{node}"] or self.nodes_of(home)
         return nodes[turn % len(nodes)] if nodes else None
 
-    def failed(self, now: float, home: str, entry: Entry) -> None:
+    def failed(self, now: float, home: str, entry: Entry, sent_at: float) -> None:
         """A request got no answer through this entry."""
-        relay_until = -math.inf if entry.relays else now + RELAY_SECONDS
+        relay_until = self._failures[home].relay_until
+        if entry.relays:
+            relay_until = -math.inf
+        elif now - sent_at >= SILENCE_SECONDS:
+            relay_until = now + RELAY_SECONDS
         self._failures[home] = _Failures(entry.turn + 1, now + AVOID_SECONDS, relay_until)
 
     def recovered(self, home: str) -> None:
         """The home has new leaders, which are worth trying directly."""
-        self._failures[home].avoid_until = -math.inf
+        self._failures[home] = _Failures(self._failures[home].turn)

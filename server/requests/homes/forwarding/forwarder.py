@@ -171,8 +171,8 @@ class HomeForwarder:
 
     async def _ask(self, home: str, request: Request, seconds: float = ANSWER_SECONDS) -> Result | None:
         """The home's answer. None: there is none, and it may have acted on the request."""
-        outcome = Outcome(None, sent=False)
-        if (entry := self._entries.choose(trio.current_time(), home, request.node)) is not None:
+        outcome, began = Outcome(None, sent=False), trio.current_time()
+        if (entry := self._entries.choose(began, home, request.node)) is not None:
             payload = msgspec.msgpack.encode(request)
             if entry.relays:
                 payload = msgspec.msgpack.encode(Relay(request.node, home, entry.turn, payload))
@@ -183,7 +183,7 @@ class HomeForwarder:
                     self._entries.recovered(home)
                     self._route()
                 return result
-            self._entries.failed(trio.current_time(), home, entry)
+            self._entries.failed(trio.current_time(), home, entry, began)
         if not self._entries.nodes_of(home) and self.leaders.learn(home, ()):
             self._lags.pop(home, None)
             self._route()
@@ -383,7 +383,7 @@ class HomeForwarder:
             written = self._logs.written_here(own)
             after = written if after is None else after.after_failovers(written)
             keeps_up = caught_up or trio.current_time() < self._keeps_up_until.get(home, 0.0)
-            result = await self._attempt(shipment, after, None if keeps_up else own.positions)
+            result = await self._attempt(shipment, self._via(home, after), None if keeps_up else own.positions)
             if result.status is Status.WAITED:
                 self._lags[home] = f"earlier writes of this region have yet to reach {home}"
             elif result.status is Status.BEHIND:
@@ -451,14 +451,26 @@ class HomeForwarder:
         """Wait until this region has the frontier of a result, for as long as its home answers."""
         frontier, level = result.frontier, shipment.level
         began = heard_at = trio.current_time()
-        while not await self._logs.reach(frontier, level, min(deadline, trio.current_time() + RECHECK_SECONDS)):
+        while not await self._logs.reach(
+            self._via(shipment.home, frontier), level, min(deadline, trio.current_time() + RECHECK_SECONDS)
+        ):
             if trio.current_time() >= min(deadline, heard_at + shipment.patience) or self._cut_of(shipment) is not None:
                 return False
             if (later := await self._ask(shipment.home, Look(""))) is not None and later.status is Status.RAN:
-                frontier, heard_at = frontier.after_failovers(later.frontier), trio.current_time()
+                frontier = frontier.after_failovers(later.frontier)
+                # A relay may pass requests on, and yet be unable to supply the log.
+                heard_at = heard_at if self._via(shipment.home, frontier).relayed else trio.current_time()
         if (result.congested or result.status is Status.BEHIND) and trio.current_time() < began + KEEPING_UP_SECONDS:
             self._keeps_up_until[shipment.home] = trio.current_time() + 2 * KEEPING_UP_SECONDS
         return True
+
+    def _via(self, home: str, frontier: Frontier) -> Frontier:
+        """A frontier that says whether the logs between this region and a home have to be relayed."""
+        return replace(frontier, relayed=bool(self._entries.relays(trio.current_time(), home)))
+
+    def relay_regions(self) -> list[str]:
+        """The regions through which commands reach a home when its link is lost."""
+        return [self._table.region, *found] if self.is_enabled and (found := self._entries.relay_regions()) else []
 
     def _cut_of(self, shipment: _Shipment) -> int | None:
         """If its home was deposed since: the timestamp above which the new home lacks its leader's writes."""

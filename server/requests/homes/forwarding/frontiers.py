@@ -1,7 +1,7 @@
 """The two waits around a forwarded write: for what one region has, until the other has it too."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
@@ -33,11 +33,12 @@ class Frontier(msgspec.Struct, array_like=True, frozen=True):
     """Log positions by origin.
 
     The logs of the `leaders` are awaited however long they take. The `others` may belong to dead nodes, so they are
-    given up as in `Arrivals.reach_transactions`.
+    given up as in `Arrivals.reach_transactions`. If `relayed`, the leaders' logs have to come through a third region.
     """
 
     leaders: dict[int, int] = {}
     others: dict[int, int] = {}
+    relayed: bool = False
 
     @property
     def positions(self) -> dict[int, int]:
@@ -50,7 +51,7 @@ class Frontier(msgspec.Struct, array_like=True, frozen=True):
             {origin: at for origin, at in each.items() if at > held.get(origin, 0)}
             for each in (self.leaders, self.others)
         )
-        return Frontier(leaders, others)
+        return Frontier(leaders, others, self.relayed)
 
     def after_failovers(self, later: Frontier) -> Frontier:
         """What stands for the same committed writes, given a `later` frontier of the same region."""
@@ -65,11 +66,18 @@ _QUESTION: Final = msgspec.msgpack.Decoder(tuple[bool, Move | None])
 
 
 class RegionLogs:
-    """Asks this region's nodes about their logs, and answers them."""
+    """Asks this region's nodes about their logs, and answers them. `backfill`: see `StateGate.request`."""
 
     def __init__(
-        self, store: Database, arrivals: Arrivals, coordination: Coordination, remote: Remote, homes: Homes
+        self,
+        store: Database,
+        arrivals: Arrivals,
+        coordination: Coordination,
+        remote: Remote,
+        homes: Homes,
+        backfill: Callable[[Mapping[int, int]], object],
     ) -> None:
+        self._backfill = backfill
         self._store, self._arrivals, self._coordination, self._remote = store, arrivals, coordination, remote
         self._homes, self._data_nodes = homes, partial(homes.data_nodes, homes.region)
         self._reached: dict[int, int] = {}  # a majority and the leaders of the time have had these
@@ -172,6 +180,8 @@ class RegionLogs:
 
     async def _arrive(self, frontier: Frontier) -> dict[int, int]:
         """Wait until this node has reached a frontier. Returns how far it has each of those logs."""
+        if frontier.relayed:
+            self._backfill(frontier.leaders)
         await self._arrivals.reach_writes(frontier.leaders)
         await self._arrivals.reach_transactions(frontier.others, math.inf)
         applied = self._store.applied
