@@ -20,7 +20,7 @@ import pytest
 
 from everwrite.api.database import Database
 from tests.scheduling import GroupOrFileScheduling
-from tests.support.sampling import SOAK, examples
+from tests.support.sampling import SOAK, apply_samples, examples
 
 PR_SET_CHILD_SUBREAPER = 36
 LEFT_BEHIND = pytest.StashKey[list[str]]()
@@ -117,6 +117,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects by the marks
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    apply_samples(items)
 
 
 @pytest.hookimpl(trylast=True)

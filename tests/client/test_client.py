@@ -283,6 +283,7 @@ def test_keys_and_values_are_bytes(twin: Twin) -> None:
             twin.do(call)
 
 
+@pytest.mark.sample(default=1)
 def test_a_pipeline_larger_than_all_buffers(twin: Twin) -> None:
     def run(client: Any) -> Any:
         recorded = client.pipeline()

@@ -473,6 +473,7 @@ EVENTS = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(EVENTS, max_size=30), st.integers(0, 9))
 @settings(max_examples=examples(100))
 def test_there_is_always_somebody_to_ask_in_time(events: Sequence[tuple[str, str, str, float]], seed: int) -> None:

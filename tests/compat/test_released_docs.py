@@ -145,6 +145,7 @@ def test_redis_commands_exist(pages):
     assert failures(find_redis_command, lines) == []
 
 
+@pytest.mark.slow
 def test_changed_python_examples_run(pages, tmp_path, monkeypatch):
     """tests/project/test_examples.py runs those that the pages still have."""
     current = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))

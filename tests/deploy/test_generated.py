@@ -25,6 +25,7 @@ us-1 = "10.0.0.3"
 """
 
 
+@pytest.mark.slow
 def test_one_host_of_each_named_region_runs_the_backups_and_the_others_stand_by(tmp_path):
     def last_options():
         units = sorted(shop.glob("nodes/*/everwrite-backup.service"))

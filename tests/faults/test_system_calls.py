@@ -43,6 +43,7 @@ def test_any_system_call_in_many_runs(durability: str, mapped: bool, tmp_path: P
         fail_every_call(seed, durability, 40, tmp_path, mapped=mapped, stride=brief(101, 11))
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(
     ("call", "error"), [("pwrite", SHORT), ("pwrite", errno.EINTR), ("pread", SHORT), ("fdatasync", errno.EINTR)]
 )

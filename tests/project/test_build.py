@@ -118,6 +118,7 @@ def test_an_import_that_cannot_be_left_out_is_refused(plan, text):
         plan(a_pyx=f"\n{text}", b_pyx="")
 
 
+@pytest.mark.slow
 def test_an_error_names_the_original_file_and_line(plan):
     [unit] = plan(
         a_pxd='"""A header."""\ncdef int f()',
@@ -202,6 +203,7 @@ def test_a_traceback_names_the_original_file_and_line():
     assert "_encode(message)" in lines_of(ROOT / frame.filename)[frame.lineno - 1]
 
 
+@pytest.mark.slow
 def test_each_file_is_a_module_with_its_own_definitions():
     published = set()
     for path in sources(".pyx"):

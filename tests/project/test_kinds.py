@@ -19,6 +19,7 @@ COMPARISON = re.compile(
 )
 
 
+@pytest.mark.slow
 def test_few_files_compare_kinds():
     paths = {path.relative_to(ROOT): path for path in sources(".py", ".pyx", ".pxd")}
     found = [

@@ -227,6 +227,7 @@ def test_links_of_the_pages_resolve() -> None:
     assert not broken
 
 
+@pytest.mark.slow
 def test_pages_named_outside_of_markdown_exist() -> None:
     frozen = ("tests/compat/", "tests/golden/")  # they record earlier releases
     missing = [

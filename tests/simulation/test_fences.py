@@ -217,6 +217,7 @@ def storm(world, seed):
     assert {region.store.digest() for region in world.regions} == {replayed(world.owner.store).digest()}
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", seeds(400, 6))
 def test_late_writes_never_reach_the_owner_and_leave_no_trace(world, seed, monkeypatch):
     if seed % 2:

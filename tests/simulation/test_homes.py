@@ -179,6 +179,7 @@ def test_without_a_majority_nobody_writes_and_the_home_resumes_afterwards() -> N
     assert (world.home(), world.elections) == ("a", [])
 
 
+@pytest.mark.slow
 def test_an_isolated_home_pauses_after_a_second_and_resumes_when_it_hears_a_majority() -> None:
     for seed in range(8):
         world = served(seed)
@@ -191,6 +192,7 @@ def test_an_isolated_home_pauses_after_a_second_and_resumes_when_it_hears_a_majo
         assert (world.home(), world.elections) == ("a", [])
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("stalled", ["home", "others"])
 def test_slow_links_and_stalls_do_not_pause_a_home(stalled: str) -> None:
     world = served()

@@ -21,6 +21,7 @@ from tests.simulation.scenarios.lease_region import KEY, Region
 from tests.support.sampling import parts, seed_range, seeds
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_histories_are_linearizable(seed: int) -> None:
     counts = run_seeds("leases", "engine", [seed])

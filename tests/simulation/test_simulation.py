@@ -55,6 +55,7 @@ def test_regions_converge_to_what_the_history_says(first: int) -> None:
     run_seeds("sessions", "engine", seed_range(first, first + SEEDS_A_TEST))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", parts(DIRECT_SEEDS, SEEDS_A_TEST))
 def test_batches_late_twice_and_out_of_order_are_harmless_or_refused(first: int) -> None:
     run_seeds("direct", "engine", seed_range(first, first + SEEDS_A_TEST))
@@ -65,6 +66,7 @@ def test_regions_of_several_nodes_converge_in_any_topology() -> None:
     run_covering("regions", seed_range(REGIONS_SEEDS), ("pauses", "regions cut", "slow links"))
 
 
+@pytest.mark.slow
 def test_a_region_keeps_what_a_quorum_has_acknowledged() -> None:
     counts = run_seeds("quorum", "engine", range(QUICK_QUORUM_SEEDS))
     assert counts["acknowledged"]
@@ -95,6 +97,7 @@ def test_logs_of_other_regions_are_relayed_whatever_happens() -> None:
     run_covering("relayed", seed_range(RELAYED_SEEDS), events)
 
 
+@pytest.mark.slow
 def test_siblings_are_the_writes_that_nobody_has_seen_whatever_the_policy() -> None:
     counts = run_seeds("policies", "engine", range(QUICK_POLICIES_SEEDS))
     for what in ("behind", "crashes", "policies", "siblings", "thrown"):

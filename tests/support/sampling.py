@@ -1,6 +1,9 @@
 """How much a test runs: a small seeded sample by default, the full count under `.ci/soak`."""
 
+import hashlib
 import os
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import Any
 
 import pytest
@@ -45,3 +48,26 @@ def seeds(count: int, quick: int) -> list[Any]:
 def parts(count: int, size: int) -> range:
     """The offsets that split `count` seeds into tests of `size`. Only a soak's further passes have more than one."""
     return range(0, count if SOAK and not FIRST_PASS else size, size)
+
+
+def tier(item: pytest.Item) -> str:
+    """The fastest kind of run that includes the test."""
+    return next((name for name in ("soak", "slow") if item.get_closest_marker(name)), "default")
+
+
+def apply_samples(items: Iterable[pytest.Item]) -> None:
+    """Move the cases beyond a test's `sample` mark to the next tier."""
+    tests = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("sample"):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    for cases in tests.values():
+        sizes = cases[0].get_closest_marker("sample").kwargs
+        if not sizes or not sizes.keys() <= {"default", "slow"}:
+            raise pytest.UsageError(f"{cases[0].nodeid}: the mark `sample` takes `default=N` or `slow=N`")
+        # A hash spreads the sample over all parameters, and every run and worker picks the same cases.
+        cases.sort(key=lambda case: hashlib.sha256(case.name.encode()).digest())
+        for faster, slower in ("default", "slow"), ("slow", "soak"):
+            if faster in sizes:
+                for case in [each for each in cases if tier(each) == faster][sizes[faster] :]:
+                    case.add_marker(slower)

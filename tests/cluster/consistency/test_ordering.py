@@ -13,6 +13,8 @@ import redis
 from tests.cluster.processes import HOST, everwrite, http_get, running_lab
 from tests.support import eventually
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 10
 
 
@@ -120,7 +122,6 @@ def test_ordered_writes_do_not_undo_the_plain_writes_of_an_isolated_region(lab):
     eventually(lambda: [read(client) for client in lab.clients()] == [expected] * 3, seconds=30)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", ["LOCAL_QUORUM", "GLOBAL_QUORUM"])
 def test_wait_counts_only_the_regions_that_have_an_ordered_write(lab, level):
     home = homes(lab, lab.regions[0])[0]["region"]
@@ -139,7 +140,6 @@ def test_wait_counts_only_the_regions_that_have_an_ordered_write(lab, level):
             lab.heal()
 
 
-@pytest.mark.slow
 def test_status_names_the_cost_and_its_advice_ends_it(lab):
     away = next(region for region in lab.regions if region != homes(lab, lab.regions[0])[0]["region"])
     client, setting = lab.client(away), "buckets.login:.ordering=local"
@@ -161,7 +161,6 @@ def test_status_names_the_cost_and_its_advice_ends_it(lab):
         lab.heal()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sender", "use", "reply"),
     [
@@ -181,7 +180,6 @@ def test_a_script_that_writes_an_undeclared_key_of_another_home_is_ordered_with_
     assert client.get(key) == b"1"
 
 
-@pytest.mark.slow
 def test_the_home_keeps_an_excluded_region_from_restricted_keys(lab):
     home, other, excluded = lab.regions
     rules = f"buckets.secret:.regions={home},{other}", f"databases.3.regions={home},{other}"
@@ -197,7 +195,6 @@ def test_the_home_keeps_an_excluded_region_from_restricted_keys(lab):
     assert lab.client(home).mget("copy", "movable") == [None, b"1"]
 
 
-@pytest.mark.slow
 def test_a_blocked_worker_outlives_the_homes_region(lab):
     lost, worker, producer = lab.regions
     eventually(lambda: operate(lab, worker, "home", "move", "--ordered", "all", lost, check=False).returncode == 0)

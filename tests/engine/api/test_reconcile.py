@@ -199,6 +199,7 @@ def test_a_joined_state_survives_a_crash_and_a_flush() -> None:
     assert again.digest_leaves() == rebuild(again)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("keys", [300, 3000, 30_000])
 def test_the_cost_grows_with_the_differences_and_the_logarithm_of_the_keys(keys: int) -> None:
     one, other = open_store(1), open_store(2)
@@ -243,6 +244,7 @@ def test_few_leaves_read_by_hash_are_what_a_scan_of_all_finds() -> None:
         assert names == [key for key, taken in zip(keys, inside, strict=True) if taken]
 
 
+@pytest.mark.slow
 def test_more_states_than_a_message_holds() -> None:
     one, other = open_store(1), open_store(2)
     for number in range(30):

@@ -24,6 +24,7 @@ def tables_in(path: Path) -> int:
     return len(list((path / "tables").glob("*.table")))
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize("seed", range(10))
 def test_each_shows_its_moment(seed: int) -> None:
     """A random history; every snapshot is compared with a copy of the model of its moment."""

@@ -329,6 +329,7 @@ def run(machine: str, examples: int, steps: int) -> None:
     case().runTest()
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("machine", MACHINES)
 def test_short_runs(machine: str) -> None:
     run(machine, examples=sized(15, 40), steps=20)

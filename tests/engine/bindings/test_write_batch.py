@@ -242,6 +242,7 @@ def apply(target, operations):
                 target.max(key).update(value)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(150), deadline=None)
 @given(OPERATIONS, OPERATIONS, OPERATIONS, st.booleans())
 def test_a_batch_is_its_operations_and_a_failed_one_is_nothing(first, failed, second, flush):

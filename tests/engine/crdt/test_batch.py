@@ -27,6 +27,7 @@ def forged(**fields):
     return sealed(msgpack.packb(list((FIELDS | fields).values())))
 
 
+@pytest.mark.sample(default=10)
 @pytest.mark.parametrize("compress", [False, True])
 @pytest.mark.parametrize("size", [0, 243, 244, 65_523, 65_524, 600_000])
 @pytest.mark.parametrize("span_count", [0, 15, 16, 65_535, 65_536])

@@ -68,6 +68,7 @@ def needing() -> tuple[Database, Database, bytes, Need]:
     return eu, ap, wanted, need
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_pulled_state_is_kept_when_its_last_part_has_come(seed: int) -> None:
     eu, ap, batch, need = needing()
@@ -100,6 +101,7 @@ def test_parts_of_two_states_are_never_taken_together() -> None:
     assert len(ap.set(b"large")) == 2999
 
 
+@pytest.mark.slow
 def test_a_link_pulls_a_large_state(monkeypatch) -> None:
     monkeypatch.setattr(Backfills, "_relayable", lambda *_: frozenset())
     network, [us, eu, ap] = regions("us", "eu", "ap")
@@ -121,6 +123,7 @@ def test_a_link_pulls_a_large_state(monkeypatch) -> None:
     network.run_until(lambda: same(us, ap) and us.replicator.drained())
 
 
+@pytest.mark.slow
 def test_a_resync_sends_a_large_state_in_parts_and_its_claim_waits_for_all() -> None:
     us = open_store(1)
     us[b"a"] = b"v"
@@ -199,6 +202,7 @@ def damage(position: int, value: int) -> Callable[[bytes], bytes]:
 
 
 # Flags 1, origin 8, timestamp 8, index 4, count 4.
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(
     "spoil",
     [

@@ -153,6 +153,7 @@ def test_an_item_lies_between_its_neighbours_whatever_comes_at_once(seed: int) -
             writer.insert(random.randint(0, len(writer.names)), random.choice((1, 2)))
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("stores", [1, 3])
 @pytest.mark.parametrize("at_end", [True, False])
 def test_positions_of_appended_and_prepended_items_stay_short(stores: int, at_end: bool) -> None:

@@ -352,6 +352,7 @@ def check_many(kinds: tuple[Kind, ...]) -> None:
         check_laws(kinds, [random.randrange(2**16) for _ in range(14)])
 
 
+@pytest.mark.sample(default=11)
 @pytest.mark.parametrize("broken", CANARIES)
 @pytest.mark.parametrize("case", [case for case in CASES if case != "string"])
 def test_canary(case: str, broken: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -200,6 +200,7 @@ def text_of(db: Database) -> bytes | None:
     return read_text(db, KEY) if db.kind(KEY) == "json" else None
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", seeds(600, 6))
 def test_stores_show_what_the_model_shows(seed: int) -> None:
     history = History(seed, modelled=True)
@@ -207,6 +208,7 @@ def test_stores_show_what_the_model_shows(seed: int) -> None:
     history.converge()
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", seeds(600, 6))
 def test_stores_converge_with_expiry_other_types_and_missing_dependencies(seed: int) -> None:
     history = History(seed, modelled=False)
@@ -214,6 +216,7 @@ def test_stores_converge_with_expiry_other_types_and_missing_dependencies(seed: 
     history.converge()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(200, 2))
 def test_runs_show_and_journal_what_single_items_do(seed: int) -> None:
     """Delivery is causal, since an increment that overtakes its run pulls the state, and so shows more for a time."""

@@ -81,6 +81,7 @@ def test_paths_beyond_the_limits(path: str) -> None:
         compile_path(path)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(
     ("value", "operation"),
     [

@@ -105,6 +105,7 @@ REWRITES = {
 }
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize("keys", [1, 50])
 @pytest.mark.parametrize("kind", REWRITES)
 def test_a_consumer_that_keeps_lagging_after_a_snapshot_gets_every_later_write(db, monkeypatch, kind, keys):
@@ -127,6 +128,7 @@ def test_a_consumer_that_keeps_lagging_after_a_snapshot_gets_every_later_write(d
         assert sum(each.op == "delete" for each in changes[places[400] :]) == 299
 
 
+@pytest.mark.sample(default=4)
 @pytest.mark.parametrize("keys", [2, 60])
 @pytest.mark.parametrize("kind", ["string", "hash"])
 @pytest.mark.parametrize("seed", seeds(200, 4))

@@ -292,6 +292,7 @@ def test_a_damaged_store_is_not_backed_up(tmp_path: Path) -> None:
         db.backup(tmp_path / "backup")
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("operation", ["open", "write", "sync", "rename", "sync_dir"])
 def test_a_failing_disk_leaves_no_backup_and_a_store_that_works(operation: str) -> None:
     files = MemoryFiles()

@@ -165,6 +165,7 @@ def test_a_copy_with_a_lifetime_record_raises_the_manifest_version(files, peer, 
     assert stored_version() == manifests.VERSION_YIELDING
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", range(sized(1, 20)))
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("state", ["open", pytest.param("closed", marks=pytest.mark.slow)])

@@ -43,6 +43,7 @@ def test_of_an_empty_store(tmp_path: Path) -> None:
         assert db.verify().ok
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_damaged_byte_is_named_with_its_file(seed: int, tmp_path: Path) -> None:
     chance = random.Random(seed)

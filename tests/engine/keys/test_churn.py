@@ -82,6 +82,7 @@ def names_in(order: str) -> Iterator[bytes]:
         yield b"%09d" % number if order == "ascending" else rng.randbytes(8)
 
 
+@pytest.mark.sample(default=3)
 @pytest.mark.parametrize("order", ["ascending", "random"])
 @pytest.mark.parametrize("kind", QUEUES)
 def test_reads_do_not_visit_what_has_passed_through(kind: str, order: str) -> None:

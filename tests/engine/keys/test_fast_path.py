@@ -155,6 +155,7 @@ def as_one_group(batch):
     return encode_batch(decoded.kind, decoded.spans, decoded.count, as_body([changes]))
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.one_of(STEPS, st.tuples(st.just("own"), KEYS, VALUES)), max_size=25))
 def test_both_ways_join_to_the_same_bytes(steps):

@@ -234,6 +234,7 @@ def test_freeing_goes_on_after_a_restart(kind: Kind) -> None:
         assert_sound(db)
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize("seed", seeds(40, 1))
 def test_random_histories_match_stores_that_free_at_once(kind: Kind, seed: int) -> None:
     chance = random.Random(seed)

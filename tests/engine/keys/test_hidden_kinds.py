@@ -243,6 +243,7 @@ def test_an_unknown_kind_is_refused() -> None:
         open_store(1).reinstate(KEY, "list")
 
 
+@pytest.mark.slow
 @given(st.sampled_from(RESTORABLE_KINDS), st.lists(st.tuples(st.binary(max_size=33), st.binary(max_size=49))))
 @settings(max_examples=examples(300))
 def test_whatever_is_taken_reaches_other_stores(kind: str, content: list[tuple[bytes, bytes]]) -> None:

@@ -74,6 +74,7 @@ def put_in_batch(db: Database, value: bytes) -> None:
     assert db.get_many([b"before", b"timed", b"after"]) == [b"1", value, b"3"]
 
 
+@pytest.mark.sample(default=6)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("write", [put_one, put_with_deadline, put_over_everything, put_again, put_many, put_in_batch])
 def test_it_is_read_back_here_after_a_crash_and_elsewhere(write: Callable[[Database, bytes], None], size: int) -> None:

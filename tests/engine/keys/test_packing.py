@@ -52,6 +52,7 @@ def test_a_set_spills_at_its_limit_and_is_packed_again_once_empty(fitting, extra
         assert entries(db) == 1
 
 
+@pytest.mark.sample(default=15)
 @pytest.mark.parametrize("count", [1, 2, 128, 129, 200])
 @pytest.mark.parametrize("value_bytes", [0, 20, 127, 3100])
 @pytest.mark.parametrize("order", [sorted, list, lambda each: [*sorted(each), each[0]]], ids=["up", "mixed", "twice"])

@@ -132,6 +132,7 @@ def test_a_rank_among_many_looks_at_few_entries(db: Database) -> None:
     assert visits(db) - before <= 20 * VISITS_MAX
 
 
+@pytest.mark.slow
 def test_an_index_among_many_looks_at_few_entries(db: Database) -> None:
     items, size = db.sequence(ITEMS), 50_000
     for start in range(0, size, 5000):
@@ -337,6 +338,7 @@ def test_a_backup_has_it(files: MemoryFiles, db: Database) -> None:
         assert restored.verify().ok
 
 
+@pytest.mark.slow
 def test_a_salvaged_store_makes_its_own(tmp_path: Path) -> None:
     """The damaged table may have held a part of the index."""
     with open_database(tmp_path / "db", "os", background=False, memtable_bytes=1 << 18) as db:
@@ -360,6 +362,7 @@ def test_a_salvaged_store_makes_its_own(tmp_path: Path) -> None:
         assert db.verify().ok
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("harm", ["count", "lost span", "stray span", "lost level"])
 def test_a_wrong_index_is_found(files: MemoryFiles, harm: str) -> None:
     with open_on(files) as db:

@@ -64,6 +64,7 @@ def values(stores):
     return [store.get(KEY) for store in stores]
 
 
+@pytest.mark.sample(default=15)
 @sends
 @pytest.mark.parametrize("overwrite", [lambda db: db.delete(KEY), lambda db: db.put(KEY, b"plain", ttl=70)])
 @pytest.mark.parametrize("kind", WRITERS)
@@ -237,6 +238,7 @@ DOCUMENT = {"a": 1, "o": {"x": 1}, "run": [0.5] * 64}
 PLAIN = {"a": 2, "o": {"y": 2}}
 
 
+@pytest.mark.sample(default=20)
 @sends
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 @pytest.mark.parametrize(
@@ -583,6 +585,7 @@ def gossip(draw, stores, collects):
             other.compact_all(keep_log=True)
 
 
+@pytest.mark.sample(default=4)
 @pytest.mark.parametrize("seed", seeds(300, 4))
 @pytest.mark.parametrize("collects", [False, True])
 @pytest.mark.parametrize("ttls", [False, True])
@@ -619,6 +622,7 @@ def test_random_histories_converge(three, seed, collects, ttls, only):
                 assert copy.digest() == store.digest()
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", seeds(300, 3))
 @pytest.mark.parametrize("only", [None, ["json"]])
 def test_without_concurrent_writes_nothing_is_lost(three, seed, only):

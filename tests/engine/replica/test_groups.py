@@ -160,6 +160,7 @@ def visible(store: Database, group: list[Part]) -> set[int]:
     return {part.timestamp for part in group if store.why(part.key)["context"].get(part.origin, 0) >= part.timestamp}
 
 
+@pytest.mark.sample(default=10)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_group_is_never_half_visible(seed: int) -> None:
     """Whatever part of a group shows before the group is applied came with a state that another group needed."""

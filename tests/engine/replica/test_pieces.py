@@ -262,6 +262,7 @@ def test_a_checkpoint_lies_before_or_behind_a_join() -> None:
         assert sa[b"l"] == b"v"
 
 
+@pytest.mark.slow
 def test_it_is_salvaged(tmp_path: Path) -> None:
     us, _ = filled()
     with open_database(tmp_path / "db", "os", background=False, segment_bytes=1 << 14) as ap:

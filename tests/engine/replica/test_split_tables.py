@@ -82,6 +82,7 @@ def test_a_store_is_migrated_once_and_for_all(tmp_path):
         assert (stored_manifest(tmp_path).version, len(list(db))) == (3, 1000)
 
 
+@pytest.mark.slow
 def test_an_embedded_store_migrates_when_opened(tmp_path):
     with opened(tmp_path, 0) as db:
         fill(db)
@@ -90,6 +91,7 @@ def test_an_embedded_store_migrates_when_opened(tmp_path):
     assert max(table.size for table in stored_manifest(tmp_path).tables) < 1.2 * LIMIT
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("copy", ["backup", "salvage", "salvage without a manifest"])
 def test_a_copy_amid_a_merge_has_no_deleted_key(tmp_path, copy):
     with opened(tmp_path / "db", 0) as db:

@@ -465,6 +465,7 @@ def test_a_lost_tail_comes_back_from_a_peer(tmp_path):
         db.close()
 
 
+@pytest.mark.slow
 def test_a_store_behind_a_cut_log_gets_whole_states(tmp_path):
     with (
         open_database(tmp_path / "a", "os", memtable_bytes=1 << 16, log_keep_bytes=1 << 16, segment_bytes=1 << 14) as a,
@@ -498,6 +499,7 @@ def test_a_store_behind_a_cut_log_gets_whole_states(tmp_path):
             assert contents(c) == contents(a)
 
 
+@pytest.mark.slow
 def test_memory_and_restart_do_not_grow_with_overwrites(tmp_path):
     options = {"memtable_bytes": 1 << 18, "log_keep_bytes": 1 << 18, "segment_bytes": 1 << 16}
     with open_database(tmp_path, "os", **options) as db:
@@ -514,6 +516,7 @@ def test_memory_and_restart_do_not_grow_with_overwrites(tmp_path):
         assert dict(db) == expected
 
 
+@pytest.mark.slow
 def test_threads_share_a_store(db):
     import threading
 

@@ -131,6 +131,7 @@ def test_ascending_keys_are_hardly_rewritten():
     assert lsm.bytes_compacted < lsm.bytes_flushed / 4
 
 
+@pytest.mark.slow
 def test_a_growing_store_rewrites_an_entry_only_a_few_times():
     lsm = Lsm(MemoryFiles(), "lsm")
     for first in range(600):

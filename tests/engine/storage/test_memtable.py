@@ -46,6 +46,7 @@ def test_keys_that_differ_in_how_many_zeros_they_end_with() -> None:
     assert [key for key, _ in lsm.items()] == sorted(made)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("shape", ["random", "ascending", "descending", "prefixed", "nested"])
 def test_many_keys(shape: str) -> None:
     source = random.Random(shape)

@@ -185,6 +185,7 @@ def test_an_index_larger_than_its_memory_is_the_same(capacity: int, monkeypatch:
     assert files.listdir("lsm") == ["0000000000000001.table", "manifest"]
 
 
+@pytest.mark.sample(default=1)
 def test_keys_whose_hashes_begin_alike_are_all_found() -> None:
     # Keys chosen for one line of the index overflow it by far.
     entries = random_entries(60_000, 14)
@@ -198,6 +199,7 @@ def test_keys_whose_hashes_begin_alike_are_all_found() -> None:
     assert not any(key in lsm for key in list(entries)[50:2_000] if key not in chosen)
 
 
+@pytest.mark.slow
 def test_data_larger_than_the_cache_reads_the_same(tmp_path: Path, mapped: bool) -> None:
     entries = random_entries(20_000, 16)
     sizes = {"memtable_bytes": 1 << 20, "block_cache_bytes": 1 << 19}

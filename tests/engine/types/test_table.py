@@ -10,6 +10,7 @@ KEY = b"key"
 pytestmark = pytest.mark.parametrize("kind", TYPE_NAMES)
 
 
+@pytest.mark.sample(default=3)
 def test_concurrent_states_obey_the_laws_of_join(kind):
     stores = [open_store(number) for number in (1, 2, 3)]
     SAMPLES[kind].write(stores[0], KEY, 1)

@@ -270,6 +270,7 @@ def unsealed_log() -> tuple[Folder, list[tuple[int, bytes]]]:
     return folder_of(files), list(frames_of(log))
 
 
+@pytest.mark.slow
 def test_what_was_never_synced_may_be_lost_in_any_order() -> None:
     folder, frames = unsealed_log()
     names = sorted(folder)
@@ -446,6 +447,7 @@ def test_a_whole_frame_in_another_place_does_not_pass() -> None:
 # Crashes.
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("first_seed", range(0, 600, 100))
 def test_crashes_lose_nothing_that_was_synced(first_seed: int) -> None:
     for seed in seed_range(first_seed, first_seed + 100):

@@ -54,6 +54,7 @@ def normalized(command, encoded, number=float):
     return reply
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(("storage", "protocol"), recorded.VARIANTS)
 def test_replies_are_those_of_redisearch(node, storage, protocol):
     checksum, replies = load(recorded.FILE)[f"{storage}{protocol}"]

@@ -90,6 +90,7 @@ def test_a_store_without_the_marker_may_have_watchers(reopen):
         assert log_after_overwrites(db) > 1_000_000
 
 
+@pytest.mark.slow
 def test_a_reader_of_one_node_makes_all_keep_their_log():
     nodes = [open_store(number, log_keep_bytes=None, memtable_bytes=4096, segment_bytes=4096) for number in (1, 2)]
 

@@ -106,6 +106,7 @@ def change(db, kind, rng):
             SAMPLES[kind].write(db, KEY, rng.randrange(1, 400))
 
 
+@pytest.mark.sample(default=3)
 @pytest.mark.parametrize("seed", seeds(100, 2))
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_result_is_that_of_one_step_while_the_key_changes(kind, seed):
@@ -332,6 +333,7 @@ def test_a_state_is_kept_however_long_its_join_takes():
     assert len(receiver.set(KEY)) == 300
 
 
+@pytest.mark.slow
 def test_a_finished_join_is_committed_without_room_for_a_second_copy(monkeypatch):
     use_small_parts(monkeypatch, 100_000)
     sender, rng = store(1), Random(1)

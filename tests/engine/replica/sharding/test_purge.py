@@ -65,6 +65,7 @@ def fill(db: Database, keys: list[bytes]) -> None:
                 db.put(key, b"short", ttl=100)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("keys_max", [1, 7, 1000])
 def test_a_purge_takes_out_all_of_its_partitions_and_nothing_else(keys_max: int) -> None:
     files = MemoryFiles()

@@ -82,6 +82,7 @@ def test_no_log_gives_way_to_the_later_steps_of_a_merge(root):
             assert db.stats()["log_bytes"] < log_bytes
 
 
+@pytest.mark.slow
 def test_overwrites_do_not_fill_the_volume_with_log(root):
     with open_store(root) as db:
         load(db, [*range(10)] * 200)

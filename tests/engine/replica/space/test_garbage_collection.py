@@ -494,6 +494,7 @@ def one_way(sender: Database, receiver: Database) -> None:
         receiver.apply(batch)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("first", range(0, 200, 50))
 def test_members_and_a_store_that_is_none_agree_in_the_end(first: int) -> None:
     for seed in seed_range(first, first + sized(5, 50)):

@@ -44,6 +44,7 @@ def shrink(db: Database) -> None:
     db.put_many(dict.fromkeys(KEYS, b"small"))
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(("change", "flushed"), list(itertools.product([delete, shrink], [False, True])))
 def test_space_returns(db: Database, change: Callable[[Database], None], flushed: bool) -> None:
     db.put_many(values())

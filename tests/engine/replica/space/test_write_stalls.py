@@ -74,6 +74,7 @@ def test_on_a_full_disk_nobody_waits_for_a_flush() -> None:
         assert store[b"%08d" % 0] == VALUE
 
 
+@pytest.mark.slow
 def test_stores_with_the_same_writes_flush_at_different_fills() -> None:
     def first_flush() -> int:
         files, written = MemoryFiles(), 0

@@ -19,6 +19,7 @@ REQUESTS = {
 every_request = pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
 
 
+@pytest.mark.sample(default=13)
 @every_type
 @every_path
 @pytest.mark.parametrize("created_at", [1, 3])
@@ -179,6 +180,7 @@ def test_a_write_stays_although_the_creator_has_emptied_the_key(empty):
     assert [set(db.set(KEY)) for db in stores] == [{b"stays"}] * 3
 
 
+@pytest.mark.sample(default=6)
 @every_type
 @every_path
 def test_a_key_of_a_store_that_had_met_no_other_outlives_a_namesake(update, read, meet):

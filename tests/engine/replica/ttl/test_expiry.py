@@ -115,6 +115,7 @@ def test_an_update_that_arrives_late_expires_with_the_key(update, read):
     assert a.key_count() == b.key_count() == 0
 
 
+@pytest.mark.sample(default=13)
 @every_type
 @every_path
 @pytest.mark.parametrize("ttl", [1000, None])
@@ -157,6 +158,7 @@ def test_an_update_of_the_old_lifetime_is_not_part_of_the_new_one(update, read, 
     assert a.ttl(KEY) is None
 
 
+@pytest.mark.sample(default=6)
 @every_type
 @every_path
 def test_two_replicas_that_start_a_new_lifetime_keep_both_writes_each_with_its_ttl(update, read, meet):
@@ -281,6 +283,7 @@ def test_a_removal_that_arrives_before_the_repair_holds(others):
     assert set(a.set(KEY)) == {b"stays", b"new"}
 
 
+@pytest.mark.sample(default=13)
 @every_type
 @every_path
 @pytest.mark.parametrize("deleted_at", [6, 21], ids=["before expiry", "after expiry"])

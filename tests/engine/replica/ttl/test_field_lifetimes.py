@@ -166,6 +166,7 @@ def test_a_counter_that_starts_anew_does_not_get_a_ttl_of_the_old_one(meet, seco
     assert (shown(200, a, b), a.next_expiry_ms(0)) == ({b"100"}, None)
 
 
+@pytest.mark.sample(default=9)
 @every_path
 @pytest.mark.parametrize("old", [None, b"1", b"text"], ids=["counter", "number", "text"])
 @pytest.mark.parametrize("delete", [lambda db: db.map(KEY).pop(FIELD), lambda db: db.delete(KEY)], ids=["HDEL", "DEL"])

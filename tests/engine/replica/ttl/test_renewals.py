@@ -12,6 +12,7 @@ COUNTED = {name: TYPES[name] for name in ("counter", "map", "sorted set")}
 every_counted_type = pytest.mark.parametrize(("update", "read"), COUNTED.values(), ids=COUNTED)
 
 
+@pytest.mark.sample(default=6)
 @every_type
 @every_path
 def test_the_rewriting_replica_gets_its_own_writes_back(update, read, meet):

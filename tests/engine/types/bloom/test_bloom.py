@@ -46,6 +46,7 @@ def expected_rate(db):
     return sum(2.0 ** -(depth + width) for depth, _, width, _ in stored)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("error_rate", [0.9, 0.01, 1e-6, 1e-12])
 def test_single_and_batched_adds_agree_and_are_found(error_rate):
     single, batched, chance = open_store(1), open_store(2), random.Random(1)

@@ -106,6 +106,7 @@ def test_no_history_loses_an_item(seed, transfer):
     assert len({(db.digest(), db.bloom(KEY).info()) for db in stores}) == 1
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("merge", [exchange, resync])
 @pytest.mark.parametrize("split", [(3000, 3000, 3000), (9000, 1, 0), (20_000,) * 3, (6000,) * 7], ids=str)
 def test_the_error_rate_holds_for_any_split(split, merge):
@@ -242,6 +243,7 @@ def test_an_add_survives_a_concurrent_delete_with_a_rate_as_strict():
     assert one.bloom(b"copy").add(b"new", b"newer") == [False, True]
 
 
+@pytest.mark.slow
 def test_adds_that_survive_a_delete_keep_a_few_older_items_each():
     one, two = stores_of(2)
     one.bloom(KEY).reserve(1e-6, 10_000)
@@ -256,6 +258,7 @@ def test_adds_that_survive_a_delete_keep_a_few_older_items_each():
     assert sum(one.bloom(KEY).contains(*items("old", 10_000))) < 10 * 100
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("merge", [exchange, resync])
 @pytest.mark.parametrize("count", [1, 3000, 20_000])
 def test_an_add_of_a_known_item_survives_a_concurrent_delete(count, merge):

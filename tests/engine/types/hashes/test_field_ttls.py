@@ -196,6 +196,7 @@ def test_expired_fields_leave_nothing_behind(pair):
         assert db.verify().ok
 
 
+@pytest.mark.slow
 def test_ttls_and_fractions_survive_restart_backup_and_salvage(tmp_path):
     far = 10**9
     with open_database(tmp_path / "store", "os") as db:
@@ -261,6 +262,7 @@ def test_one_store_behaves_like_a_dictionary(seed):
     assert db.verify().ok
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", seeds(300, 6))
 def test_random_histories_converge_and_obey_the_join_laws(seed):
     draw = random.Random(seed)

@@ -398,6 +398,7 @@ def test_a_stream_survives_a_restart_a_backup_and_a_resync(tmp_path: Path) -> No
             assert deliver(new) == [b"three"]
 
 
+@pytest.mark.slow
 def test_a_capped_stream_and_its_group_do_not_slow_down_with_churn(db: Database) -> None:
     def visits(cycles: int) -> int:
         before = db.stats()["dead_entries_visited"]

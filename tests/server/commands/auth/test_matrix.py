@@ -97,6 +97,7 @@ def test_an_admin(secured):
     assert_verdicts(secured, "admin", b"k", lambda row: True)
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize(
     "rules",
     [f"+@{name} ~* &*" for name in ("read", "write", "admin", "dangerous", "keyspace", "blocking", "scripting")]

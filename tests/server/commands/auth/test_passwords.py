@@ -9,6 +9,7 @@ from tests.server.commands.auth.conftest import PASSWORD, running
 from tests.support.differential import decode
 
 
+@pytest.mark.slow
 def test_comments_and_spaces_are_no_passwords(tmp_path, caplog):
     path = tmp_path / "password"
     path.write_bytes(b"\xef\xbb\xbf# rotated 2026-12\r\n#\n  ## old\n#s3cret\n\ntwo words \t\r\n")

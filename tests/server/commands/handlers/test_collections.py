@@ -149,6 +149,7 @@ def test_a_cursor_of_another_key_is_refused(here: Region) -> None:
     assert here("sscan", "b", here("sscan", "a", 0)[0]).startswith(b"ERR unknown cursor")
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(
     ("east_does", "west_does", "expected"),
     [

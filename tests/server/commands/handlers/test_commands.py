@@ -298,6 +298,7 @@ def test_every_command_is_found_in_any_case(peer: Peer) -> None:
         assert peer.ask(near_miss, "x").startswith(b"-ERR unknown command"), near_miss
 
 
+@pytest.mark.slow
 def test_damage_is_an_error_and_not_an_absence(tmp_path: Path) -> None:
     """A flipped byte in a table: GET and MGET say so, other keys are served."""
     with open_database(tmp_path, "os", memtable_bytes=1 << 16, background=False) as store:

@@ -53,6 +53,7 @@ def test_no_write_fails_after_an_effect(tmp_path):
     assert "EW.BCOUNTER" in failed
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("words", [("DEL", "x", LARGE), ("UNLINK", "x", LARGE), ("MSET", "x", 2, LARGE, 2)])
 def test_the_change_of_an_earlier_key_is_rolled_back(tmp_path, words):
     damage_the_elements(tmp_path)

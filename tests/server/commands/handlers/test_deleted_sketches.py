@@ -38,6 +38,7 @@ def converge(some):
     assert len({region.store.digest() for region in some}) == 1
 
 
+@pytest.mark.sample(default=4)
 @pytest.mark.parametrize("by_state", [False, True])
 @pytest.mark.parametrize("add", ADDS)
 @pytest.mark.parametrize(

@@ -60,6 +60,7 @@ def compare_all(both: Both, keys: list[bytes]) -> None:
     assert ours == theirs
 
 
+@pytest.mark.slow
 def test_values_go_from_redis_and_back(both: Both) -> None:
     both.redis.require_real()  # it loads our payloads, which contain the time
     dumped = payloads_of_redis(both)

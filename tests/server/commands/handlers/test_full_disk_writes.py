@@ -90,6 +90,7 @@ def test_commands_of_several_changes():
     assert refused_commands(sequences) == {words[0] for commands in sequences for words in commands}
 
 
+@pytest.mark.slow
 def test_a_new_script_can_read():
     with full_disk(largest_padding()) as (host, peer):
         assert FULL in ask(host, peer, "SET", "a", 1)

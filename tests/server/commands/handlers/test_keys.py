@@ -85,6 +85,7 @@ def test_fields_keep_their_ttls(both: Both) -> None:
     both.run("rename h i / hgetall i / hlen i")
 
 
+@pytest.mark.slow
 def test_random_transfers(both: Both) -> None:
     templates = """
         set KEY VAL / incr KEY / rpush KEY VAL... / sadd KEY VAL... / hset KEY VAL VAL / zadd KEY 1 VAL

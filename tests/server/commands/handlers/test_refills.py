@@ -40,6 +40,7 @@ def test_the_newer_refill_wins_and_the_other_is_journaled(both, script):
             assert copy.digest() == east.store.digest()
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize("finalized", [False, True])
 @pytest.mark.parametrize(
     ("later", "seconds"),

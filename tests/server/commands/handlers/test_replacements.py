@@ -122,6 +122,7 @@ def test_every_command_that_replaces_a_key_has_one_winner(three, kind, command):
     assert [shown(region.store) for region in three] == [winner] * 3
 
 
+@pytest.mark.sample(default=3)
 @pytest.mark.parametrize("kind", WRITERS)
 def test_the_join_of_three_replacements_is_the_newest(three, kind):
     write(three[0], kind, "k", 9)

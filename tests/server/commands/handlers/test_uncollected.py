@@ -33,6 +33,7 @@ def visits(node, script):
     return node.store.statistics()["dead_entries_visited"] - before
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize(
     "read",
     [

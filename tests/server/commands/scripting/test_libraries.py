@@ -212,6 +212,7 @@ def test_msgpack_documents(pair: Both) -> None:
     pair.run(("eval", script, 0, data) for data in packed + [damaged(draw, data, bytes(range(256))) for data in packed])
 
 
+@pytest.mark.slow
 def test_patterns(pair: Both) -> None:
     draw = random.Random(3)
     items = (

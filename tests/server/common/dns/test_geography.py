@@ -151,6 +151,7 @@ addresses = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(addresses, st.integers(1, 32), addresses, st.booleans())
 def test_scopes_do_not_overlap(zone: Zone, address: int, length: int, other: int, located: bool) -> None:
     zone = zone if located else replace(zone, places=None)

@@ -311,6 +311,7 @@ def test_hosts_that_cannot_run_several_nodes_are_refused(old, new, message):
         parse_cluster(HOSTS.replace(old, new), "cluster.toml")
 
 
+@pytest.mark.slow
 def test_a_witness_gets_a_bundle_without_client_secrets_and_the_nodes_name_it(ew):
     run(ew, "init")
     said = ew.output("cluster", "add-region", "cluster.toml", "tie", "tie-0=10.0.3.10,roles=witness")

@@ -275,6 +275,7 @@ def test_what_etcd_has_lost_it_is_given_again() -> None:
     EtcdWorld().run(main)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("garbage", [b"", b"[]", b'[1,"x"]', b"[" * 100_000])
 def test_garbage_in_etcd_is_told_and_changes_nothing(garbage: bytes, caplog: pytest.LogCaptureFixture) -> None:
     async def main(world: EtcdWorld) -> None:

@@ -15,6 +15,7 @@ from everwrite.server.control.healing.closed_store import ClosedStoreRepair
 from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("renames", [0, 1, 4, 5, 6])
 def test_an_interrupted_move_is_resumed(tmp_path, monkeypatch, renames):
     left = iter(range(renames))
@@ -57,6 +58,7 @@ async def test_log_damage_restarts_a_running_node_once(tmp_path):
     assert [await repair.recover(error, opened=True) for _ in range(2)] == [True, False]
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("is_manifest_damaged", [False, True])
 def test_retained_log_gives_way_to_the_new_store(tmp_path, monkeypatch, is_manifest_damaged):
     def size(pattern):

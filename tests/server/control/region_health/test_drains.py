@@ -221,6 +221,7 @@ def test_requests_get_most_of_the_time_meanwhile(world: World, monkeypatch: pyte
     assert len(given) > 2 * 300
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("then", [None, "us", "eu"])
 def test_a_region_gives_rights_away_only_while_it_is_drained(
     then: str | None, world: World, monkeypatch: pytest.MonkeyPatch

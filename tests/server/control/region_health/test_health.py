@@ -30,6 +30,7 @@ from tests.support.sampling import seed_range
 DOWN_SECONDS = 3.0
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(("regions", "nodes"), [(2, 1), (3, 1), (3, 3), (5, 2)])
 def test_a_dead_region_is_given_up_by_all_and_comes_back(regions: int, nodes: int) -> None:
     cluster = Cluster(1, regions, nodes)

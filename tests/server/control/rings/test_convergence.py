@@ -137,6 +137,7 @@ def break_comparison(region: Region) -> None:
     region.compared["us/us-1"] = frozenset(range(PARTITIONS - 1))
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [

@@ -11,6 +11,7 @@ from everwrite.server.services.inspection.address_lookup import AddressLookup
 from tests.support.replication import connected, one_region
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("old_address", ["refuses", "is another node"])
 @pytest.mark.parametrize("source", ["hello", "settings"])
 def test_a_node_is_followed_to_a_new_address(old_address, source):

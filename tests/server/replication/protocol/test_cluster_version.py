@@ -137,6 +137,7 @@ def test_a_cluster_without_stored_versions_is_an_unfinalized_upgrade():
     assert cluster.finalized() == set()
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize(
     ("stored", "has_old_sketches"),
     [

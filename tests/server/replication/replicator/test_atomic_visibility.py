@@ -236,6 +236,7 @@ def small_resync_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     patch_compiled(monkeypatch, "everwrite.replica.sending.resync.RESYNC_BATCH_BYTES", 20_000)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_resync_batches")
 def test_states_that_replace_a_backlog_end_at_a_new_transaction() -> None:
     bank = Bank(1, 1, settings=ReplicationSettings(coalesce_bytes=1, window_bytes=20_000))

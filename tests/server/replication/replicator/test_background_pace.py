@@ -128,6 +128,7 @@ def test_a_busy_node_sends_its_backlog_in_small_steps_unless_a_quorum_waits(
     assert (link.batches > 70) == paced, link.batches
 
 
+@pytest.mark.slow
 def test_a_quorum_ends_the_pause_of_a_backlog() -> None:
     network, pace = FillingNetwork(2, 2), slow_pace()
     one, other = network.alive()

@@ -112,6 +112,7 @@ def write_for(network, node, seconds):
         network.run(1.0)
 
 
+@pytest.mark.slow
 def test_a_standby_peer_lags_only_since_the_cut():
     network = regions_of(2, ("us", "eu"))
     node = network.nodes["us-a"]
@@ -126,6 +127,7 @@ def test_a_standby_peer_lags_only_since_the_cut():
     assert not node.replicator.peers_keep_up(network.now)
 
 
+@pytest.mark.slow
 def test_a_new_gateway_starts_with_the_lag_that_it_has():
     network = regions_of(2, ("us", "eu"))
     node = network.nodes["us-a"]
@@ -145,6 +147,7 @@ def test_a_new_gateway_starts_with_the_lag_that_it_has():
         assert network.now < began + 30.0
 
 
+@pytest.mark.slow
 def test_writes_that_arrive_by_another_path_are_no_lag():
     network = three_regions()
     node = network.nodes["us"]
@@ -159,6 +162,7 @@ def test_writes_that_arrive_by_another_path_are_no_lag():
     assert max(lags(node, "eu")) <= 1.0
 
 
+@pytest.mark.slow
 def test_a_node_without_an_uplink_shows_the_lag_of_its_detour():
     network = regions_of(2, ("us", "eu"))
     node = network.nodes["us-a"]

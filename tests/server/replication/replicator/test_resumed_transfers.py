@@ -102,6 +102,7 @@ def test_a_resync_resumes_while_both_regions_write():
     assert resets.bytes < 1.4 * 250 * VALUE_BYTES
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("restarted", ["us", "eu"])
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_resync_ends_after_a_restart(restarted, crash):
@@ -113,6 +114,7 @@ def test_a_resync_ends_after_a_restart(restarted, crash):
     assert eu.keys() == us.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_resync_resumes_at_the_last_flush_of_a_receiver_that_restarts(crash):
     network, [us, eu] = regions("us", "eu")
@@ -149,6 +151,7 @@ def test_a_resync_resumes_after_restarts_of_its_sender(crash):
     network.run_until(lambda: not us.files.exists("/data/resyncs"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_resumed_resync_waits_for_its_position_to_be_saved_in_the_background(fails, monkeypatch):
     network, [us, eu] = regions("us", "eu")
@@ -193,6 +196,7 @@ def test_a_saved_resync_that_is_no_longer_valid_starts_again(fault):
     network.run_until(lambda: is_level(us, eu) and eu.keys() == us.keys())
 
 
+@pytest.mark.slow
 def test_a_saved_resync_names_no_erased_key():
     network, [us, eu] = regions("us", "eu")
     fall_behind(network, us, eu)
@@ -231,6 +235,7 @@ def test_a_saved_resync_needs_a_store_that_has_all_it_claims(tmp_path, directory
     assert (resumed.id == first.id) == (directory == "same")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [False, True])
 def test_a_sender_that_restarts_within_a_large_key_repeats_it_only_if_it_has_changed(changes):
     network, [us, eu] = regions("us", "eu")
@@ -270,6 +275,7 @@ def test_a_resync_skips_no_key_whichever_side_restarts(seed, monkeypatch):
     network.run_until(lambda: eu.store.digest() == us.store.digest())
 
 
+@pytest.mark.slow
 def test_a_suspended_resync_is_given_up_in_the_end():
     network, [us, eu] = regions("us", "eu")
     fall_behind(network, us, eu)

@@ -41,6 +41,7 @@ def test_a_changed_part_ends_idleness_but_a_write_does_not() -> None:
     assert len(written) <= 3 < len(changed)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("writer", range(3))
 def test_a_write_that_was_not_announced_leaves_with_the_next_heartbeat(writer: int) -> None:
     network, nodes = one_region(3)

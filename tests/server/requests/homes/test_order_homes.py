@@ -43,6 +43,7 @@ def run(names, main):
     play(names, main, is_finalized=True, ordering="home")
 
 
+@pytest.mark.slow
 def test_a_new_cluster_has_one_home_which_fails_over():
     async def main(world):
         await passes(world, 5)
@@ -105,6 +106,7 @@ def test_two_regions_wait_for_a_forced_move():
     run("a1 b1", main)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("down", ["", "c1", "c2"])
 def test_the_home_moves_before_a_drain(down):
     async def main(world):
@@ -131,6 +133,7 @@ def test_a_refused_move_changes_nothing():
     run("a1 a2 a3 b1 c1", main)
 
 
+@pytest.mark.slow
 def test_a_home_that_was_moved_while_a_node_was_down_fails_over():
     async def main(world):
         await passes(world, 5)

@@ -281,6 +281,7 @@ def test_counts_and_uses_pass_through_hubs(topology, names, chain):
     network.run_until(lambda: counted_elsewhere(first) == 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["uplink", "neighbour"])
 def test_each_message_arrives_once_around_lost_links(lost):
     network = regions_of(3, ("us", "eu"))

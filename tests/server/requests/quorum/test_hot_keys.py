@@ -143,6 +143,7 @@ def test_what_was_forgotten_counts_for_whoever_stood_still_with_the_clock() -> N
     assert not held.is_denied(b"l", (112, 7), (113, 8), 0.5, now=11.5)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(("patience", "seconds", "slowness"), [(0.5, 2.0, 1.2), (2.0, 8.0, 4.5), (2.0, 60.0, 25.0)])
 def test_what_was_read_never_comes_back_once_it_is_overwritten(
     monkeypatch: pytest.MonkeyPatch, patience: float, seconds: float, slowness: float

@@ -377,6 +377,7 @@ LATE = [(b"SET", b"100", b"GET"), (b"GETDEL",), (b"INCR",), (b"EXPIRE", b"100"),
 NEWER = [(b"INCR",), (b"SET", b"7", b"GET"), (b"EXPIRE", b"100"), (b"PERSIST",), (b"GET",)]
 
 
+@pytest.mark.sample(default=7)
 @pytest.mark.parametrize("late", LATE)
 @pytest.mark.parametrize("newer", NEWER)
 def test_what_comes_too_late_changes_nothing(late: tuple[bytes, ...], newer: tuple[bytes, ...]) -> None:

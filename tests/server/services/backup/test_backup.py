@@ -76,6 +76,7 @@ def test_a_compaction_during_the_backup_does_not_matter(ew, server, monkeypatch)
     assert ew.backup(server, "--verify")["verified_keys"] == 200
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("folder", ["tables", "log", "backups"])
 def test_damage_is_found_before_anything_is_restored(ew, server, folder):
     fill(server)
@@ -91,6 +92,7 @@ def test_damage_is_found_before_anything_is_restored(ew, server, folder):
     assert server.redis.dbsize() == 0
 
 
+@pytest.mark.slow
 def test_a_full_backup_replaces_damaged_objects(ew, server):
     fill(server)
     server.redis.set("in the log", "")

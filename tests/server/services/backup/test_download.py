@@ -12,6 +12,7 @@ from everwrite.server.services.backup.repository import Repository
 from tests.server.services.backup.test_backup import fill, flip_a_bit
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(("folder", "damaged"), [("tables", False), ("log", False), ("log", True)])
 def test_a_repeated_restore_fetches_only_what_it_lacks(ew, server, monkeypatch, tmp_path_factory, folder, damaged):
     monkeypatch.setattr(capture, "PART_BYTES", 50_000)

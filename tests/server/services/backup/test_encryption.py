@@ -25,6 +25,7 @@ def stored(ew):
     return {path: path.read_bytes() for path in ew.objects("")}
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("encrypted", [True, False])
 def test_tables_and_the_archived_log_are_unreadable_without_the_key(ew, server, encrypted):
     # Random bytes stay as they are under compression.

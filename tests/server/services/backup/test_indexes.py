@@ -30,6 +30,7 @@ def names(result, field="indexes"):
     return "".join(each["name"] for each in result[field])
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(
     ("options", "restored"), [((), "abc"), (("--database=3",), "c"), (("--prefix=b",), "b"), (("--prefix=a:1",), "a")]
 )

@@ -132,6 +132,7 @@ def longest(siblings: Sequence[Sibling]) -> bytes:
     return max((each.value for each in siblings), key=lambda value: (len(value), value))
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize(
     ("handler", "law"),
     [

@@ -71,6 +71,7 @@ def test_a_key_that_is_replaced_all_the_time_keeps_having_events(region, monkeyp
     assert {each.op for each in changes} == {"set"}
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("full_state", [False, True])
 @pytest.mark.parametrize("seed", seeds(100, 2))
 def test_values_are_in_the_order_of_their_writes(region, monkeypatch, seed, full_state):

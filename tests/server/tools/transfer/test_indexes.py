@@ -240,6 +240,7 @@ def test_unchanged_definitions_take_few_round_trips(source, target, intercept):
     assert target.has("more", "SCHEMA n NUMERIC")
 
 
+@pytest.mark.sample(default=1)
 @both_tools
 @pytest.mark.parametrize("word", [b"FT._LIST", b"rich"])
 def test_an_unreadable_index_is_a_failure(tool, source, target, intercept, word):
@@ -255,6 +256,7 @@ def test_an_unreadable_index_is_a_finding(source, intercept):
     assert [each.status for each in found if "'rich'" in each.text] == ["missing"]
 
 
+@pytest.mark.slow
 def test_creating_needs_only_ft_create(source, target, intercept):
     intercept(target, refused := {b"FT._LIST": ErrorReply("NOPERM")})
     assert copy(import_server, source, target, dry_run=True).ok

@@ -232,6 +232,7 @@ STEPS = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(STEPS, max_size=30))
 @settings(max_examples=examples(40), deadline=None)
 def test_answers_as_a_model_does(shared: Peer, steps: list[tuple[int, int, bytes, tuple[object, ...]]]) -> None:

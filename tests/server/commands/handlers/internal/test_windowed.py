@@ -29,6 +29,7 @@ def send_state(source, target):
     join_state(source, target, b"k")
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("send", [send_changes, send_state])
 @pytest.mark.parametrize("policy", ["lww", "delete-wins", "siblings"])
 def test_a_write_that_was_never_accepted_changes_nothing_when_it_arrives(policy, send):

@@ -232,6 +232,7 @@ def test_bad_input_changes_nothing(client: Region, text: bytes, message: str) ->
     assert (client.store.digest(), client("json.get", "k")) == (before, DOCUMENT)
 
 
+@pytest.mark.slow
 def test_a_text_beyond_the_size_limit_is_refused(client: Region) -> None:
     assert client("json.set", "k", "$", b" " * TEXT_BYTES_MAX + b"1") == b"ERR a JSON text may have 32 MiB"
 

@@ -31,6 +31,7 @@ def draw_text(random, depth=0):
     return "{" + comma.join(f"{random.choice(NAMES[: random.choice((6, 10))])} : {each}" for each in children) + "}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(30, 1))
 def test_any_text_and_any_merge_give_what_the_general_handlers_give(tmp_path, seed):
     random = Random(seed)

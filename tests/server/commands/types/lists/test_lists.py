@@ -107,6 +107,7 @@ def two(tmp_path: Path) -> Iterator[list[Region]]:
         yield made
 
 
+@pytest.mark.slow
 def test_a_deque_across_flushes_and_other_writers(here: Region) -> None:
     draw = random.Random(FIRST_SEED + 1)
     model: deque[bytes] = deque()

@@ -135,6 +135,7 @@ def test_storing_replaces_any_value_and_its_ttl(both: Both) -> None:
     """)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_random_commands(both: Both, seed: int) -> None:
     templates = """

@@ -163,6 +163,7 @@ def test_reading_acknowledging_and_claiming(both: Both) -> None:
     compare_state(both, "s")
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", seeds(100, 2))
 def test_random_commands(both: Both, seed: int) -> None:
     templates = """
@@ -307,6 +308,7 @@ def check_pending_by_consumer(host: Serving, peer: Peer) -> None:
         assert listed == [each for each in pending if each[1] == consumer.encode()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(50, 1))
 def test_the_index_of_pending_entries_follows_both_regions(regions: tuple[Serving, Serving], seed: int) -> None:
     draw, stores = random.Random(seed), [host.store for host in regions]
@@ -338,6 +340,7 @@ def test_the_index_of_pending_entries_follows_both_regions(regions: tuple[Servin
         assert [store.verify().damages for store in stores] == [[], []]
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("harm", ["count", "lost entry", "stray entry", "other stream"])
 def test_a_wrong_index_of_pending_entries_is_found(tmp_path: Path, harm: str) -> None:
     with served(tmp_path) as host, host.connect() as peer:

@@ -162,6 +162,7 @@ def test_the_state_from_before_the_edits_is_enough_after_a_concurrent_write(thre
     converge(three)
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("seed", seeds(100, 2))
 def test_random_histories_converge_to_the_newest_write(tmp_path, seed):
     random = Random(seed)

@@ -93,6 +93,7 @@ def test_a_pulled_state_is_not_joined_with_transactions_that_fit(tmp_path):
                 assert eu.run("strlen log / get n") == [2000 + 2 * done, b"%d" % done]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [40, 40_000])
 def test_reads_of_a_shared_bitmap_follow_every_kind_of_change(tmp_path, size):
     rng = Random(size)

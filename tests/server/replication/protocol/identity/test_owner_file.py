@@ -72,6 +72,7 @@ def test_a_directory_without_the_file_learns_its_owner(member):
         start(member)
 
 
+@pytest.mark.sample(default=3)
 @pytest.mark.parametrize("names", OTHERS)
 @pytest.mark.parametrize("past", ["embedded", "alone", "never connected", "removed", "copy"])
 def test_other_directories_change_their_owner(tmp_path, names, past):

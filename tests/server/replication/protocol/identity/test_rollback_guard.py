@@ -8,6 +8,7 @@ from everwrite.errors import StaleStoreError
 from tests.support.bootstrap import FillingNetwork
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("stopped", [True, False])
 def test_a_folder_that_was_set_back_ends_its_node_though_it_has_written_since(stopped: bool) -> None:
     """Whether the snapshot is of a node that was stopped, or of one that ran and was started again since."""

@@ -63,6 +63,7 @@ def test_no_ring_is_chosen_while_votes_cannot_be_saved(members, monkeypatch):
     assert request.error is None
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("loses_votes", [False, True])
 def test_a_node_that_has_lost_its_votes_gives_none_for_that_ring(loses_votes):
     network = FillingNetwork(3, 3)

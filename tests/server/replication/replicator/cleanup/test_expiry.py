@@ -84,6 +84,7 @@ def test_only_keys_that_the_absent_node_never_had_are_freed():
     assert (a.store.key_count(), count_expired(a.store)[1], a.replicator.expiry.waits_for(a.store)) == (2, 0, [])
 
 
+@pytest.mark.sample(default=1)
 @pytest.mark.parametrize("reason", ["linked to another node", "not a minority", "an older release", "a restart"])
 def test_nothing_is_freed_without_proof(reason):
     network, a, b, *away = region(4 if reason == "not a minority" else 3)

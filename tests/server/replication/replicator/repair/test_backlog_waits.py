@@ -87,6 +87,7 @@ def test_a_comparison_waits_for_a_backlog_and_then_brings_the_rest(
     assert status["regions_left_out"] == []
 
 
+@pytest.mark.slow
 def test_periodic_anti_entropy_waits_for_a_lagging_neighbour() -> None:
     bank = slow_bank(2, anti_entropy_interval=2.0)
     writer, reader = bank.all
@@ -96,6 +97,7 @@ def test_periodic_anti_entropy_waits_for_a_lagging_neighbour() -> None:
     assert resent_keys(writer) < 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resync", [False, True])
 def test_a_convergence_proof_waits_for_a_long_backlog_and_lets_a_catch_up_pass(resync: bool) -> None:
     """Its cut is from before the outage."""
@@ -123,6 +125,7 @@ def test_a_cancelled_comparison_names_the_regions_that_it_has_not_compared() -> 
     assert sorted(sorted(each.catching_up.cut_short) for each in fillings) == [["a", "b"], ["b"]], "one is the gateway"
 
 
+@pytest.mark.slow
 def test_a_region_with_a_long_backlog_is_left_out_and_named() -> None:
     bank = slow_bank(1, 1)
     writer, reader = bank.all
@@ -137,6 +140,7 @@ def test_a_region_with_a_long_backlog_is_left_out_and_named() -> None:
     assert (status["regions_left_out"], status["nodes"]["b/b0-0"]["partitions"]) == ([], PARTITIONS_MIN)
 
 
+@pytest.mark.slow
 def test_a_lagging_region_is_not_left_out_if_it_has_a_log_that_has_stalled_here(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

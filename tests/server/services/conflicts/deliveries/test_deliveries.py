@@ -214,6 +214,7 @@ THREE_REGIONS = [
 ]
 
 
+@pytest.mark.sample(default=1)
 @every_way
 def test_three_regions_end_as_one_would(tmp_path, way):
     histories = [History.parse(kind, text) for kind, text, _ in THREE_REGIONS]
@@ -222,6 +223,7 @@ def test_three_regions_end_as_one_would(tmp_path, way):
         assert expected in shown.replace(PONG, b""), text
 
 
+@pytest.mark.sample(default=2)
 @every_way
 @pytest.mark.parametrize("source", [0, 1])
 def test_the_longest_ttl_keeps_the_survivors_of_a_delete_that_has_seen_none(tmp_path, way, source):
@@ -232,6 +234,7 @@ def test_the_longest_ttl_keeps_the_survivors_of_a_delete_that_has_seen_none(tmp_
     assert b"a\r\n$1\r\nc\r\n:939" in shown.replace(PONG, b"")
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize(
     ("steps", "shown"),
     [
@@ -253,6 +256,7 @@ def test_an_update_is_removed_only_if_it_had_expired_in_its_own_region(tmp_path,
     assert bytes(member for member in b"abx" if b"\n%c\r" % member in first) == shown
 
 
+@pytest.mark.sample(default=3)
 @every_way
 @pytest.mark.parametrize("finalized", [False, True])
 def test_a_replacement_outlives_the_ttl_of_the_value_that_it_replaced(tmp_path, way, finalized):
@@ -264,6 +268,7 @@ def test_a_replacement_outlives_the_ttl_of_the_value_that_it_replaced(tmp_path, 
         assert b"new" in shown[-1]
 
 
+@pytest.mark.sample(default=1)
 @every_way
 def test_a_ttl_of_the_deleted_value_spares_two_refills(tmp_path, way):
     refill = "del k / incrby k @0"
@@ -273,6 +278,7 @@ def test_a_ttl_of_the_deleted_value_spares_two_refills(tmp_path, way):
     assert last.startswith(b"+string")
 
 
+@pytest.mark.sample(default=1)
 @every_way
 def test_an_extension_restores_no_entry_that_a_third_region_has_trimmed(tmp_path, way):
     text = (
@@ -284,6 +290,7 @@ def test_an_extension_restores_no_entry_that_a_third_region_has_trimmed(tmp_path
     assert (b"kept" in shown, b"trimmed" in shown) == (True, False)
 
 
+@pytest.mark.sample(default=1)
 @every_way
 def test_a_ttl_of_the_deleted_value_brings_no_expired_refill_back(tmp_path, way):
     text = (

@@ -149,6 +149,7 @@ def test_the_promises_hold_for_every_type(tmp_path, way):
     assert broken == []
 
 
+@pytest.mark.sample(default=2)
 @pytest.mark.parametrize(
     ("kind", "text", "value", "seconds"),
     [

@@ -148,6 +148,7 @@ def test_common_sequences_fit_an_order(tmp_path, reads):
         assert [str(each.case) for each in search.judge(cases) if not each.fits] == []
 
 
+@pytest.mark.sample(default=5)
 @pytest.mark.parametrize("by_states", [False, True])
 @pytest.mark.parametrize(
     ("reads", "setup", "script", "plain", "expires_at"),
