@@ -14,7 +14,6 @@ cdef struct Space                       # for packets and answers: allocated onc
 
 cdef class Datagrams:
     cdef object socket
-    cdef bint together
     cdef Space* space
     cdef readonly int count             # packets that `receive` has taken last
     cdef int answers                    # waiting for `send`

@@ -1,6 +1,4 @@
-"""The packets of a UDP socket, many with one system call, and the answers to them.
-
-Linux has recvmmsg(2) and sendmmsg(2) for that. Elsewhere it is a call for each packet, and all else is the same.
+"""The packets of a UDP socket, many with one recvmmsg(2) or sendmmsg(2), and the answers to them.
 
 A socket that is bound to a wildcard address replies from the address that each query was sent to (IP_PKTINFO, and
 IPV6_PKTINFO of RFC 3542). The routing table may choose another one, and clients drop such replies.
@@ -19,43 +17,10 @@ from everwrite.server.common.util.poller cimport poller_pause
 
 cdef extern from *:
     """
-    #include <errno.h>
     #include <netinet/in.h>
     #include <string.h>
     #include <sys/socket.h>
     #include <sys/uio.h>
-
-    #ifdef __linux__
-    typedef struct mmsghdr ew_packet;
-    #else
-    typedef struct { struct msghdr msg_hdr; unsigned int msg_len; } ew_packet;
-    #endif
-
-    /* How many there were, -1 if there was an error instead of the first. */
-    static int ew_receive(int handle, ew_packet* packets, int count, int together) {
-        int done;
-    #ifdef __linux__
-        if (together) return recvmmsg(handle, packets, count, MSG_DONTWAIT, NULL);
-    #endif
-        (void)together;
-        for (done = 0; done < count; done++) {
-            ssize_t size = recvmsg(handle, &packets[done].msg_hdr, MSG_DONTWAIT);
-            if (size < 0) return done ? done : -1;
-            packets[done].msg_len = (unsigned int)size;
-        }
-        return done;
-    }
-
-    static int ew_send(int handle, ew_packet* packets, int count, int together) {
-        int done;
-    #ifdef __linux__
-        if (together) return sendmmsg(handle, packets, count, MSG_DONTWAIT);
-    #endif
-        (void)together;
-        for (done = 0; done < count; done++)
-            if (sendmsg(handle, &packets[done].msg_hdr, MSG_DONTWAIT) < 0) return done ? done : -1;
-        return done;
-    }
 
     /* Room for one control message with an in_pktinfo or in6_pktinfo. */
     typedef union { size_t alignment; char bytes[64]; } ew_control;
@@ -63,13 +28,8 @@ cdef extern from *:
     /* Have the kernel report each packet's destination address. Returns -1 and sets errno on failure. */
     static int ew_report_destinations(int handle, int ipv6) {
         int on = 1;
-    #ifdef IPV6_RECVPKTINFO
         if (ipv6) return setsockopt(handle, IPPROTO_IPV6, IPV6_RECVPKTINFO, &on, sizeof on);
-    #endif
-    #ifdef IP_PKTINFO
-        if (!ipv6) return setsockopt(handle, IPPROTO_IP, IP_PKTINFO, &on, sizeof on);
-    #endif
-        return 0;
+        return setsockopt(handle, IPPROTO_IP, IP_PKTINFO, &on, sizeof on);
     }
 
     /* Make the destination of `query` the source of `reply`, by reusing the query's control message. The interface is
@@ -79,7 +39,6 @@ cdef extern from *:
         reply->msg_control = NULL;
         reply->msg_controllen = 0;
         if (control == NULL || (query->msg_flags & MSG_CTRUNC)) return;
-    #ifdef IP_PKTINFO
         if (control->cmsg_level == IPPROTO_IP && control->cmsg_type == IP_PKTINFO) {
             struct in_pktinfo info;
             memcpy(&info, CMSG_DATA(control), sizeof info);
@@ -90,8 +49,6 @@ cdef extern from *:
             reply->msg_control = control;
             reply->msg_controllen = CMSG_SPACE(sizeof info);
         }
-    #endif
-    #ifdef IPV6_RECVPKTINFO
         if (control->cmsg_level == IPPROTO_IPV6 && control->cmsg_type == IPV6_PKTINFO) {
             struct in6_pktinfo info;
             memcpy(&info, CMSG_DATA(control), sizeof info);
@@ -101,7 +58,6 @@ cdef extern from *:
             reply->msg_control = control;
             reply->msg_controllen = CMSG_SPACE(sizeof info);
         }
-    #endif
     }
     """
     ctypedef unsigned int socklen_t
@@ -121,7 +77,7 @@ cdef extern from *:
     ctypedef struct ew_control:
         pass
 
-    ctypedef struct ew_packet:
+    struct mmsghdr:
         msghdr msg_hdr
         unsigned int msg_len
 
@@ -136,16 +92,16 @@ cdef extern from *:
         uint16_t sin6_port
         int sin6_addr
 
-    int AF_INET, AF_INET6
+    int AF_INET, AF_INET6, MSG_DONTWAIT
     int ew_report_destinations(int handle, int ipv6)
     void ew_reply_from_destination(msghdr* query, msghdr* reply) nogil
-    int ew_receive(int handle, ew_packet* packets, int count, int together) nogil
-    int ew_send(int handle, ew_packet* packets, int count, int together) nogil
+    int recvmmsg(int handle, mmsghdr* packets, unsigned int count, int flags, void* timeout) nogil
+    int sendmmsg(int handle, mmsghdr* packets, unsigned int count, int flags) nogil
 
 
 cdef struct Space:
-    ew_packet packets[PACKETS_MAX]
-    ew_packet answers[PACKETS_MAX]
+    mmsghdr packets[PACKETS_MAX]
+    mmsghdr answers[PACKETS_MAX]
     iovec packet_parts[PACKETS_MAX]
     iovec answer_parts[PACKETS_MAX]
     sockaddr_storage senders[PACKETS_MAX]
@@ -173,14 +129,12 @@ cdef class Datagrams:
     """Takes packets from a UDP socket, and sends answers to those who have sent them. Only `pause` waits.
 
     `receive` takes some, `packet` and `sender` tell of each by its number, `answer` notes an answer, and `send` sends
-    all of them. With `together` false each packet is a system call, as where the system has none for many. The socket
-    must be bound already.
+    all of them. The socket must be bound already.
     """
 
-    def __cinit__(self, socket not None, *, bint together=True):
+    def __cinit__(self, socket not None):
         cdef int i
         self.socket = socket
-        self.together = together
         self.space = <Space*>calloc(1, sizeof(Space))
         if self.space == NULL:
             raise MemoryError("out of memory")
@@ -214,7 +168,7 @@ cdef class Datagrams:
                 self.space.packets[i].msg_hdr.msg_controllen = self.space.control_bytes
             # An answer to somebody who has gone comes back as an error of the next call, which others needn't bear.
             for _tried in range(PACKETS_MAX):
-                count = ew_receive(handle, self.space.packets, PACKETS_MAX, self.together)
+                count = recvmmsg(handle, self.space.packets, PACKETS_MAX, MSG_DONTWAIT, NULL)
                 if count >= 0 or errno == EAGAIN:
                     break
             self.count = max(count, 0)
@@ -239,7 +193,7 @@ cdef class Datagrams:
         cdef bint again = False
         with nogil:
             while at < self.answers:
-                sent = ew_send(handle, self.space.answers + at, self.answers - at, self.together)
+                sent = sendmmsg(handle, self.space.answers + at, self.answers - at, MSG_DONTWAIT)
                 if sent > 0:
                     at += sent
                     again = False

@@ -22,11 +22,8 @@ __all__ = [
     "Data",
     "Query",
     "encode",
-    "essential",
-    "name_subnet",
     "network_of",
     "refusal",
-    "repeat_subnet",
     "wire_name",
 ]
 
@@ -48,11 +45,6 @@ _LABEL_BYTES_MAX: Final = 63
 _HEADER: Final = struct.Struct(">HHHHHH")
 _PAIR: Final = struct.Struct(">HH")
 _RECORD: Final = struct.Struct(">HHIH")  # after its name: type, class, seconds to live, and size
-# A query that has one question and EDNS: its numbers of records, how EDNS begins, and what is behind the name without
-# options: the end of the name, type and class, and the record of EDNS.
-_WITH_EDNS: Final = struct.pack(">HHHH", 1, 0, 0, 1)
-_EDNS: Final = b"\0" + _OPT.to_bytes(2)
-_EDNS_BYTES: Final = 1 + _PAIR.size + 1 + _RECORD.size
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -179,30 +171,6 @@ def encode(
         flags, counts, body = flags | 0x0200, (0, 0), b""
     header = _HEADER.pack(query.id, flags, 1, *counts, len(additional) + bool(edns))
     return header + query.asked + body + b"".join(additional) + edns
-
-
-def essential(query: bytes, end: int) -> tuple[bytes, bytes | None]:
-    """What is behind the name of a query, which ends at a byte, without options of EDNS, and the data of the one that
-    names a subnet: no reply depends on others, such as cookies. What can't be taken apart is as it was."""
-    rest = query[end:]
-    edns, options = rest[:_EDNS_BYTES], rest[_EDNS_BYTES:]
-    if query[4:QUESTION_AT] != _WITH_EDNS or edns[5:8] != _EDNS or int.from_bytes(edns[-2:]) != len(options):
-        return rest, None
-    try:
-        return edns[:-2] + b"\0\0", _subnet_in(options)
-    except ValueError:
-        return rest, None
-
-
-def name_subnet(rest: bytes, subnet: bytes) -> bytes:
-    """What `essential` has found, put together again."""
-    return rest[:-2] + (_PAIR.size + len(subnet)).to_bytes(2) + _PAIR.pack(_SUBNET, len(subnet)) + subnet
-
-
-def repeat_subnet(reply: bytes, subnet: bytes) -> bytes:
-    """A reply to somebody who has named another subnet, as long as this one, made one to who names this."""
-    at = len(reply) - len(subnet)  # nothing is behind it
-    return reply[:at] + subnet[:3] + reply[at + 3 : at + 4] + subnet[4:]
 
 
 def network_of(option: bytes) -> Network | None:

@@ -1,6 +1,6 @@
 """Replies to the queries that a name server gets by UDP, for nearly all of which nothing has to be made.
 
-What KeptReplies.answer does with bytes of Python, this does where the packets lie. Whatever is unusual is left to it.
+Queries are read and answered in the packet buffers. Unusual ones are left to `Zone.answer`.
 """
 
 from libc.stdint cimport uint8_t
@@ -139,7 +139,7 @@ cdef class PacketReplies:
             subnet = self.subnet(asked.subnet[: asked.subnet_size])
             self._name_subnet(&asked, subnet)
         sender = packets.sender(number, &size)
-        replies = self.replies(asked.key[: asked.key_size], self.nearest(sender[:size]), True)
+        replies = self.replies(asked.key[: asked.key_size], self.nearest(sender[:size]))
         if replies is None:
             return True
         reply = replies.only_one

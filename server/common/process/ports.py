@@ -50,7 +50,7 @@ def listen(host: str, port: int, setting: str) -> list[socket.socket]:
 
 
 @contextmanager
-def listen_unix(path: Path, setting: str) -> Iterator[socket.socket]:
+def listen_unix(path: Path, setting: str, mode: int = SOCKET_MODE) -> Iterator[socket.socket]:
     """A listening Unix socket, whose file is removed at the end. It replaces one that a crashed process has left.
 
     Raises `PortInUseError`, or `StorageError` naming the setting.
@@ -63,7 +63,7 @@ def listen_unix(path: Path, setting: str) -> Iterator[socket.socket]:
                 path.unlink()
             sock.bind(str(path))
             # Before `listen`, so that no client connects under a wider mode.
-            path.chmod(SOCKET_MODE)
+            path.chmod(mode)
             sock.listen(BACKLOG)
         except PortInUseError:
             raise

@@ -5,15 +5,16 @@ import logging
 import socket
 from contextlib import suppress
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from everwrite.errors import PortInUseError, StorageError
-from everwrite.server.common.dns.cache import KeptReplies
+from everwrite.server.common.dns.cache import KeptReplies, client_address
 from everwrite.server.common.dns.datagrams import Datagrams
 from everwrite.server.common.dns.message import SERVFAIL, refusal
 from everwrite.server.common.dns.zone import Zone
+from everwrite.server.common.util import accepting
 from everwrite.server.common.util.fair_shares import ConnectionLimit, OnOveruse, ignore_overuse
 
 __all__ = ["NameServer"]
@@ -44,7 +45,8 @@ class NameServer:
     ) -> None:
         self.zone = zone
         self._alone = alone
-        self._kept = KeptReplies(zone, random or Random())
+        self._random = random or Random()
+        self._kept = KeptReplies(zone, self._random)
         self._connections = ConnectionLimit("DNS connections", CONNECTIONS_MAX, on_overuse)
         self._sockets: tuple[socket.socket, trio.socket.SocketType] | None = None
 
@@ -66,13 +68,13 @@ class NameServer:
         with packets, listener:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._serve_packets, packets)
-                nursery.start_soon(self._serve_streams, listener, nursery)
+                nursery.start_soon(accepting.serve, self._serve_stream, [trio.SocketListener(listener)])
 
     # -- queries ----------------------------------------------------------------------------------
 
     def _answer(self, query: bytes, host: str | bytes, *, udp: bool) -> bytes | None:
         try:
-            return self._kept.answer(query, host, udp=udp)
+            return self.zone.answer(query, client_address(host), self._random, udp=udp)
         except Exception:
             # A defect: others are to get their answers all the same.
             logger.exception("a query can't be answered: %s [event=query_failed]", query.hex())
@@ -97,23 +99,10 @@ class NameServer:
         packets.send()
         return more
 
-    async def _serve_streams(self, listener: trio.socket.SocketType, nursery: trio.Nursery) -> None:
-        while True:
-            try:
-                stream, address = await listener.accept()
-            except OSError as error:
-                logger.error("can't take a connection: %s [event=accept_failed]", error)
-                await trio.sleep(0.1)
-                continue
-            nursery.start_soon(self._serve_stream, trio.SocketStream(stream), address)
-
-    async def _serve_stream(self, stream: trio.SocketStream, address: Any) -> None:
+    async def _serve_stream(self, stream: trio.SocketStream) -> None:
         held = b""
-        with (
-            stream.socket,
-            self._connections.hold(stream.socket),
-            suppress(trio.BrokenResourceError, trio.TooSlowError, OSError),
-        ):
+        with self._connections.hold(stream.socket), suppress(trio.BrokenResourceError, trio.TooSlowError, OSError):
+            host = stream.socket.getpeername()[0]
             while True:
                 with trio.fail_after(IDLE_SECONDS):
                     while len(held) < 2 or len(held) < 2 + int.from_bytes(held[:2]):
@@ -122,7 +111,7 @@ class NameServer:
                             return
                         held += piece
                     end = 2 + int.from_bytes(held[:2])
-                    reply = self._answer(held[2:end], address[0], udp=False)
+                    reply = self._answer(held[2:end], host, udp=False)
                     held = held[end:]
                     if reply is None:
                         return

@@ -3,27 +3,24 @@
 https://doc.powerdns.com/authoritative/backends/remote.html describes the protocol.
 """
 
-import errno
 import ipaddress
 import json
 import logging
 import socket
-import stat
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from random import Random
 from typing import Any, Final
 
 import trio
 
-from everwrite.errors import PortInUseError, StorageError
 from everwrite.server.common.dns.message import Network
 from everwrite.server.common.dns.zone import ADDRESSES, Zone
+from everwrite.server.common.process.ports import trio_listeners
 from everwrite.server.common.util import accepting
 
-__all__ = ["RemoteBackend", "listen_unix", "serve_unix"]
+__all__ = ["SOCKET_MODE", "RemoteBackend", "serve_unix"]
 
 logger = logging.getLogger("everwrite.dns")
 
@@ -31,6 +28,8 @@ KINDS: Final = ("SOA", "NS", "A", "AAAA", "TXT")
 # All backends of a PowerDNS server share one space of zone ids, and the bind and SQL backends count up from 1.
 ZONE_ID_MIN: Final = 1 << 30
 LINE_BYTES_MAX: Final = 65536
+# PowerDNS runs as its own user, and the answers are public.
+SOCKET_MODE: Final = 0o666
 
 
 class RemoteBackend:
@@ -131,58 +130,20 @@ def _network(parameters: Mapping[str, Any]) -> tuple[Network, int | None]:
     return network, offset
 
 
-def listen_unix(path: Path) -> trio.SocketListener:
-    """Listen on a unix socket, in the place of one that nobody listens on any more.
-
-    Raises PortInUseError, StorageError.
-    """
-    listener = socket.socket(socket.AF_UNIX)
-    try:
-        if path.exists() and stat.S_ISSOCK(path.stat().st_mode):
-            with socket.socket(socket.AF_UNIX) as probe, suppress(ConnectionRefusedError):
-                probe.connect(str(path))
-                raise PortInUseError(f"something listens on {path} already: choose another path")
-            path.unlink()
-        listener.bind(str(path))
-        # PowerDNS runs as a user of its own, and hears nothing here but what it tells everybody.
-        path.chmod(0o666)
-        listener.listen(128)
-        listener.setblocking(False)
-    except OSError as error:
-        listener.close()
-        what = "there is a file already" if error.errno == errno.EADDRINUSE else error.strerror or str(error)
-        raise StorageError(f"can't listen on {path}: {what}") from error
-    except PortInUseError:
-        listener.close()
-        raise
-    return trio.SocketListener(trio.socket.from_stdlib_socket(listener))
-
-
-async def serve_unix(listener: trio.SocketListener, answer: Callable[[bytes], bytes]) -> None:
+async def serve_unix(listener: socket.socket, answer: Callable[[bytes], bytes]) -> None:
     """Answer line by line, on as many connections as PowerDNS has threads, until cancelled."""
 
     async def serve(stream: trio.SocketStream) -> None:
         held = bytearray()
-        try:
-            async with stream:
-                while piece := await stream.receive_some(65536):
-                    held += piece
-                    while (end := held.find(b"\n")) >= 0:
-                        line = bytes(held[:end])
-                        del held[: end + 1]
-                        await stream.send_all(answer(line))
-                    if len(held) > LINE_BYTES_MAX:
-                        logger.warning("an unterminated request on the PowerDNS socket [event=query_failed]")
-                        return
-        except trio.BrokenResourceError, OSError:
-            return
+        with suppress(trio.BrokenResourceError, OSError):
+            while piece := await stream.receive_some(65536):
+                held += piece
+                while (end := held.find(b"\n")) >= 0:
+                    line = bytes(held[:end])
+                    del held[: end + 1]
+                    await stream.send_all(answer(line))
+                if len(held) > LINE_BYTES_MAX:
+                    logger.warning("an unterminated request on the PowerDNS socket [event=query_failed]")
+                    return
 
-    path = listener.socket.getsockname()
-    try:
-        await accepting.serve(serve, [listener])
-    finally:
-        _remove(path)
-
-
-def _remove(path: str) -> None:
-    Path(path).unlink(missing_ok=True)
+    await accepting.serve(serve, trio_listeners([listener]))

@@ -5,8 +5,9 @@ from random import Random
 
 from dnslib import EDNS0, DNSRecord, EDNSOption
 
-from tests.server.common.dns.test_dns import COOKIE, NAME, SUBNETS
-from tests.server.common.dns.test_packets import HOSTS, asking, make_near_zone
+from tests.server.common.dns.asking import HOSTS, asking
+from tests.server.common.dns.test_dns import COOKIE, NAME, SUBNETS, make_near_zone
+
 
 ZONE = make_near_zone()
 # The server ignores longer datagrams.

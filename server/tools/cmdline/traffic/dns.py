@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -120,19 +121,21 @@ async def _serve(
     """Until a signal."""
     import trio
 
+    from everwrite.server.common.process.ports import listen_unix
     from everwrite.server.control.traffic.health import Hearing
     from everwrite.server.control.traffic.nameserver import NameServer
-    from everwrite.server.control.traffic.powerdns import RemoteBackend, listen_unix, serve_unix
+    from everwrite.server.control.traffic.powerdns import SOCKET_MODE, RemoteBackend, serve_unix
 
     run: Callable[[], Awaitable[None]]
-    if isinstance(place, Path):
-        run = partial(serve_unix, listen_unix(place), RemoteBackend(zone).answer)
-        where = f"{place}, for PowerDNS"
-    else:
-        server = NameServer(zone, alone=True)
-        where = f"{place[0]}, port {server.listen(*place)}, UDP and TCP"
-        run = server.run
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+    with ExitStack() as opened, trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+        if isinstance(place, Path):
+            listener = opened.enter_context(listen_unix(place, "--powerdns", SOCKET_MODE))
+            run = partial(serve_unix, listener, RemoteBackend(zone).answer)
+            where = f"{place}, for PowerDNS"
+        else:
+            server = NameServer(zone, alone=True)
+            where = f"{place[0]}, port {server.listen(*place)}, UDP and TCP"
+            run = server.run
         click.echo(f"answering for {zone.name} on {where}")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(Hearing(zone, sources).run)

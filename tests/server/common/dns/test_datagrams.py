@@ -31,11 +31,6 @@ def opened() -> Iterator[Opened]:
         yield make
 
 
-@pytest.fixture(params=[True, False], ids=["together", "one by one"])
-def together(request: pytest.FixtureRequest) -> bool:
-    return bool(request.param)
-
-
 def echo(packets: Datagrams) -> list[bytes]:
     """Answer each packet with itself; what they were."""
     queries = [packets.query(number) for number in range(packets.count)]
@@ -65,9 +60,9 @@ def waiting(client: socket.socket) -> int:
         ),
     ],
 )
-def test_each_gets_its_own_answer(opened: Opened, together: bool, family: int, host: str, address: bytes) -> None:
+def test_each_gets_its_own_answer(opened: Opened, family: int, host: str, address: bytes) -> None:
     server = opened(host, family)
-    packets, clients = Datagrams(server, together=together), [opened(host, family) for _ in range(AT_ONCE + 3)]
+    packets, clients = Datagrams(server), [opened(host, family) for _ in range(AT_ONCE + 3)]
     assert (packets.receive(), packets.count) == (False, 0)
     for number, client in enumerate(clients):
         client.sendto(b"%d" % number * number, server.getsockname())
@@ -83,12 +78,12 @@ def test_each_gets_its_own_answer(opened: Opened, together: bool, family: int, h
 @pytest.mark.parametrize(
     "wildcard", ["0.0.0.0", pytest.param("::", marks=pytest.mark.skipif(not has_ipv6(), reason="needs IPv6"))]
 )
-def test_a_wildcard_socket_replies_from_the_queried_address(opened: Opened, together: bool, wildcard: str) -> None:
+def test_a_wildcard_socket_replies_from_the_queried_address(opened: Opened, wildcard: str) -> None:
     server, client = opened(wildcard, socket.AF_INET6 if wildcard == "::" else socket.AF_INET), opened()
     targets = [(f"127.0.0.{number}", server.getsockname()[1]) for number in range(1, 5)]
     # The first query is queued before the socket option is set.
     client.sendto(b"early", targets[2])
-    packets = Datagrams(server, together=together)
+    packets = Datagrams(server)
     packets.receive()
     echo(packets)
     assert client.recvfrom(99) == (b"re: early", targets[2])
@@ -101,9 +96,9 @@ def test_a_wildcard_socket_replies_from_the_queried_address(opened: Opened, toge
     assert [client.recvfrom(99) for _ in range(3)] == [(b"%d" % number, targets[number]) for number in (3, 0, 1)]
 
 
-def test_what_is_too_long_is_cut(opened: Opened, together: bool) -> None:
+def test_what_is_too_long_is_cut(opened: Opened) -> None:
     server, client = opened(), opened()
-    packets = Datagrams(server, together=together)
+    packets = Datagrams(server)
     for query in (b"a" * 65000, b"", b"b"):
         client.sendto(query, server.getsockname())
     packets.receive()
@@ -119,11 +114,11 @@ def test_what_is_too_long_is_cut(opened: Opened, together: bool) -> None:
         packets.answer(2, b"c")
 
 
-def test_who_has_gone_takes_no_answers_from_others(opened: Opened, together: bool) -> None:
+def test_who_has_gone_takes_no_answers_from_others(opened: Opened) -> None:
     server = opened()
     # Linux tells of it only who asks for that; elsewhere it is the next call that fails.
     server.setsockopt(socket.IPPROTO_IP, 11, 1)  # IP_RECVERR
-    packets = Datagrams(server, together=together)
+    packets = Datagrams(server)
     for _ in range(3):
         clients = [opened() for _ in range(AT_ONCE)]
         for client in clients:
@@ -140,11 +135,11 @@ def test_who_has_gone_takes_no_answers_from_others(opened: Opened, together: boo
         assert [client.recv(99) for client in clients[::2]] == [b"re: query"] * (AT_ONCE // 2)
 
 
-def test_answers_that_the_system_does_not_take_are_lost(opened: Opened, together: bool, tmp_path: Path) -> None:
+def test_answers_that_the_system_does_not_take_are_lost(opened: Opened, tmp_path: Path) -> None:
     """Unix sockets are full when nobody reads, and refuse at once who has gone."""
     server, client, gone = (opened(str(tmp_path / name), socket.AF_UNIX) for name in ("server", "client", "gone"))
     server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # the least that there is
-    packets = Datagrams(server, together=together)
+    packets = Datagrams(server)
     for _ in range(2):
         for number in range(8):
             client.sendto(b"%d" % number * 3000, server.getsockname())
@@ -160,13 +155,13 @@ def test_answers_that_the_system_does_not_take_are_lost(opened: Opened, together
     assert client.recv(4096) == b"re: 2"
 
 
-def test_a_packet_without_a_port_has_nothing_to_be_answered(opened: Opened, together: bool) -> None:
+def test_a_packet_without_a_port_has_nothing_to_be_answered(opened: Opened) -> None:
     server, client = opened(), opened()
     try:
         raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
     except PermissionError:
         pytest.skip("only root may send such packets")
-    packets = Datagrams(server, together=together)
+    packets = Datagrams(server)
     with raw:
         raw.sendto(struct.pack(">HHHH", 0, server.getsockname()[1], 13, 0) + b"query", ("127.0.0.1", 0))
     client.sendto(b"query", server.getsockname())
@@ -183,9 +178,9 @@ def test_it_waits_for_a_moment_when_told_to(opened: Opened) -> None:
     assert packets.pause(900_000)
 
 
-def test_a_closed_socket_gives_and_takes_nothing(opened: Opened, together: bool) -> None:
+def test_a_closed_socket_gives_and_takes_nothing(opened: Opened) -> None:
     server, client = opened(), opened()
-    packets = Datagrams(server, together=together)
+    packets = Datagrams(server)
     client.sendto(b"query", server.getsockname())
     packets.receive()
     packets.answer(0, b"answer")

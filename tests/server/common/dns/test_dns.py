@@ -16,20 +16,21 @@ from typing import Any
 
 import pytest
 import trio
-from dnslib import EDNS0, QTYPE, RCODE, DNSHeader, DNSLabel, DNSQuestion, DNSRecord, EDNSOption
+from dnslib import EDNS0, QTYPE, RCODE, DNSRecord, EDNSOption
 from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from everwrite.errors import PortInUseError
 from everwrite.server.common.dns import cache
-from everwrite.server.common.dns.cache import KeptReplies
+from everwrite.server.common.dns.cache import client_address
 from everwrite.server.common.dns.setup import ZoneError, default_server_addresses, zone_of
 from everwrite.server.common.dns.zone import Region, Zone
 from everwrite.server.common.placement.steering import ramp
 from everwrite.server.control.traffic.health import Hearing, RegionStates, told_by, view_of
 from everwrite.server.control.traffic.nameserver import NameServer
 from everwrite.server.tools.cmdline import cli
+from tests.server.common.dns.asking import HOSTS, Asking, asking
 from tests.support import eventually_async
 
 NAME = "db.shop.example"
@@ -46,6 +47,12 @@ def make_zone(**states: str) -> Zone:
         regions[name].state = state
     near = {ip_network("203.0.113.0/24"): ["apac", "eu"], ip_network("2001:db8:1::/48"): ["us"]}
     return Zone(NAME, regions, near, ("ns1.shop.example",))
+
+
+def make_near_zone() -> Zone:
+    """The second of HOSTS is near to a region, and the others are not."""
+    zone = make_zone()
+    return Zone(NAME, zone.regions, {**zone.near, ip_network("127.0.0.2/32"): ["apac", "eu"]}, zone.servers)
 
 
 def ask(zone: Zone, name: str = NAME, kind: str = "A", *, subnet: bytes | None = None, seed: int = 1) -> DNSRecord:
@@ -157,12 +164,12 @@ def test_a_subnet_that_contains_a_narrower_rule_gets_a_longer_scope() -> None:
 
 @pytest.mark.parametrize("name", [NAME, f"x.{NAME}", "other.example"])
 def test_the_do_bit_is_copied_and_unknown_flags_are_not(name: str) -> None:
-    kept = KeptReplies(make_zone(), Random(1))
-    for flags, copied in ((0x8000, 0x8000), (0, 0), (0x8080, 0x8000)):
-        query = DNSRecord.question(name)
-        query.add_ar(EDNS0(udp_len=1232))
-        query.ar[0].ttl = flags
-        assert DNSRecord.parse(kept.answer(bytes(query.pack()), "192.0.2.9", udp=True)).ar[0].ttl == copied
+    with asking(make_zone()) as asked:
+        for flags, copied in ((0x8000, 0x8000), (0, 0), (0x8080, 0x8000)):
+            query = DNSRecord.question(name)
+            query.add_ar(EDNS0(udp_len=1232))
+            query.ar[0].ttl = flags
+            assert DNSRecord.parse(asked.ask(bytes(query.pack()))).ar[0].ttl == copied
 
 
 @pytest.mark.parametrize("udp", [True, False])
@@ -171,14 +178,13 @@ def test_zone_transfers_are_refused(kind: str, udp: bool) -> None:
     query = DNSRecord.question(NAME, kind)
     if kind == "IXFR":
         query.add_auth(*ask(make_zone(), kind="SOA").rr)
-    reply = DNSRecord.parse(KeptReplies(make_zone(), Random(1)).answer(bytes(query.pack()), "192.0.2.9", udp=udp))
+    reply = DNSRecord.parse(make_zone().answer(bytes(query.pack()), CLIENT, Random(1), udp=udp))
     assert (reply.header.rcode, reply.rr, reply.auth, reply.q) == (RCODE.REFUSED, [], [], query.q)
 
 
 def test_name_servers_inside_the_zone_resolve() -> None:
     servers = [f"NS1.{NAME}=192.0.2.53,2001:db8::53", f"a.ns.{NAME}.=198.51.100.53", "ns.other.example"]
     zone = zone_of(NAME, ["us=192.0.2.1"], servers=servers)
-    kept = KeptReplies(zone, Random(1))
     for label, kind, code, expected in (
         ("ns2", "A", RCODE.NXDOMAIN, []),
         ("ns1", "A", RCODE.NOERROR, ["192.0.2.53"]),
@@ -188,8 +194,8 @@ def test_name_servers_inside_the_zone_resolve() -> None:
         ("ns", "A", RCODE.NOERROR, []),
         ("b.ns", "A", RCODE.NXDOMAIN, []),
     ):
-        query = bytes(DNSRecord.question(f"{label}.{NAME}", kind).pack())
-        reply = DNSRecord.parse(kept.answer(query, "192.0.2.9", udp=True))
+        with asking(zone) as asked:
+            reply = DNSRecord.parse(asked.ask(bytes(DNSRecord.question(f"{label}.{NAME}", kind).pack())))
         assert (reply.header.rcode, addresses(reply)) == (code, expected), label
     reply = ask(zone, kind="NS")
     assert addresses(reply) == [f"NS1.{NAME}.", f"a.ns.{NAME}.", "ns.other.example."]
@@ -262,49 +268,17 @@ SUBNETS = [
 ]  # fmt: skip
 
 
-@given(
-    kind=st.sampled_from(["A", "AAAA", "TXT", "MX", "ANY", "SOA", "TYPE65", "TYPE97"]),
-    subnets=st.lists(st.sampled_from(SUBNETS), min_size=1),
-    others=st.lists(st.sampled_from([COOKIE, EDNSOption(12, bytes(9)), EDNSOption(8, b"\0\1\x08\0\x0a")]), max_size=3),
-    edns=st.sampled_from([{"udp_len": 1232}, {"udp_len": 600, "flags": "do"}, {"version": 1}]),
-    hosts=st.lists(
-        st.sampled_from(["192.0.2.9", "203.0.113.9", "::ffff:203.0.113.9", "2001:db8:1::9%eth0"]), min_size=1
-    ),
-    udp=st.booleans(),
-    cut=st.integers(0, 9),
-    more=st.sampled_from([b"", b"\0", b"\0\0\1"]),
+@pytest.mark.parametrize(
+    ("host", "address"),
+    [
+        ("192.0.2.9", "192.0.2.9"),
+        ("::ffff:203.0.113.9", "203.0.113.9"),
+        ("2001:db8:1::9%eth0", "2001:db8:1::9"),
+        (bytes(10) + b"\xff\xff\x7f\0\0\1", "127.0.0.1"),
+    ],
 )
-@pytest.mark.slow
-def test_replies_that_are_kept_are_those_that_would_be_made(
-    kind: str,
-    subnets: list[bytes | None],
-    others: list[EDNSOption],
-    edns: dict[str, Any],
-    hosts: list[str],
-    udp: bool,
-    cut: int,
-    more: bytes,
-) -> None:
-    zone = make_zone()
-    # The same chance for both.
-    kept, random = KeptReplies(zone, Random(1)), Random(1)
-    labels = [(), (b"eu",), (b"US",), (b"x",), (b"y",), (b"xy",), (b"a", b"b"), (b"x\2db",), (b"x\0y",)]
-    spelled = [NAME, NAME.upper(), "dB.shoP.example", "db.shop.exampl", "ab.shop.example", f"x{NAME}"]
-    names = [[*label, *name.encode().split(b".")] for label in labels for name in spelled]
-    for number, (host, name) in enumerate([(host, name) for host in hosts for name in names]):
-        query = DNSRecord(DNSHeader(id=number, rd=1), q=DNSQuestion(DNSLabel(name), getattr(QTYPE, kind)))
-        subnet = subnets[number % len(subnets)]
-        if subnet is not None:
-            options = [EDNSOption(8, subnet)] if subnet else []
-            # Each second one has other options before the subnet, and what doesn't count behind it.
-            query.add_ar(EDNS0(**edns, opts=[*others, *options] if number % 2 else [*options, *others]))
-        if number == len(names):
-            zone.regions["eu"].back_seconds = 20.0
-            zone.version += 1
-        packed = bytes(query.pack()) + more
-        packed = packed[: len(packed) - cut] if number % 3 == 0 else packed
-        client = ip_address(host.partition("%")[0].removeprefix("::ffff:"))
-        assert kept.answer(packed, host, udp=udp) == zone.answer(packed, client, random, udp=udp), name
+def test_a_client_is_known_by_its_plain_address(host: str | bytes, address: str) -> None:
+    assert client_address(host) == ip_address(address)
 
 
 class Made:
@@ -322,36 +296,29 @@ class Made:
 
 
 def test_clients_with_cookies_of_their_own_get_what_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    made, kept = Made(monkeypatch), KeptReplies(make_zone(), Random(1))
-    for number in range(500):
-        query = DNSRecord.question(NAME if number % 2 else f"x{number}.{NAME}")
-        query.add_ar(EDNS0(udp_len=1232, opts=[EDNSOption(10, number.to_bytes(8))]))
-        assert kept.answer(bytes(query.pack()), f"10.0.{number // 256}.{number % 256}", udp=True) is not None
-    # One for the name, and one for each length of those that there aren't.
-    assert made.count == 4
-    for number in range(500):
-        query = DNSRecord.question(NAME)
-        query.add_ar(EDNS0(udp_len=1232, opts=[EDNSOption(8, b"\0\1\x18\0\x0a" + number.to_bytes(2))]))
-        assert kept.answer(bytes(query.pack()), "10.0.0.1", udp=True) is not None
+    made = Made(monkeypatch)
+    with asking(make_zone()) as asked:
+        for number in range(500):
+            query = DNSRecord.question(NAME if number % 2 else f"x{number}.{NAME}")
+            query.add_ar(EDNS0(udp_len=1232, opts=[EDNSOption(10, number.to_bytes(8))]))
+            assert asked.ask(bytes(query.pack()), HOSTS[number % len(HOSTS)]) is not None
+        # One for the name, and one for each length of those that there aren't.
+        assert made.count == 4
+        for number in range(500):
+            query = DNSRecord.question(NAME)
+            query.add_ar(EDNS0(udp_len=1232, opts=[EDNSOption(8, b"\0\1\x18\0\x0a" + number.to_bytes(2))]))
+            assert asked.ask(bytes(query.pack())) is not None
     assert made.count == 5
 
 
 def test_a_reply_too_many_takes_the_place_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "REPLIES_MAX", 8)
-    made, kept = Made(monkeypatch), KeptReplies(make_zone(), Random(1))
+    made = Made(monkeypatch)
     queries = [bytes(DNSRecord.question(f"{number}.x.{NAME}").pack()) for number in range(9)]
-    for query in queries + queries[1:]:
-        kept.answer(query, "192.0.2.9", udp=True)
+    with asking(make_zone()) as asked:
+        for query in queries + queries[1:]:
+            asked.ask(query)
     assert made.count == 9
-
-
-@given(st.binary(max_size=40))
-def test_garbage_is_refused_alike_when_replies_are_kept(data: bytes) -> None:
-    kept = KeptReplies(make_zone(), Random(1))
-    for query in (data, data, data[:12] + b"\2db" + data[12:], bytes(12) + data):
-        assert kept.answer(query, "192.0.2.9", udp=True) == make_zone().answer(
-            query, ip_address("192.0.2.9"), Random(1)
-        )
 
 
 @contextmanager
@@ -418,24 +385,23 @@ def test_it_serves_packets_and_connections_by_what_nodes_tell() -> None:
         trio.run(run, node)
 
 
-async def _goes_by_latency() -> None:
-    zone, took = make_zone(), {"us": 0.08, "eu": 0.05, "apac": 0.2}
-    zone.by_latency = True
-    states, kept = dict.fromkeys(took, ("healthy", 100.0)), KeptReplies(zone, Random(1))
+async def _goes_by_latency(zone: Zone, asked: Asking) -> None:
+    took = {"us": 0.08, "eu": 0.05, "apac": 0.2}
+    states = dict.fromkeys(took, ("healthy", 100.0))
 
     async def source(region: str) -> RegionStates:
         await trio.sleep(took[region])
         return RegionStates(region, dict(states))
 
-    async def sent_to(client: str = str(CLIENT)) -> set[str]:
+    async def sent_to(client: str = HOSTS[0]) -> set[str]:
         await trio.sleep(20)
-        replies = (kept.answer(bytes(DNSRecord.question(NAME).pack()), client, udp=True) for _ in range(20))
+        replies = (asked.ask(bytes(DNSRecord.question(NAME).pack()), client) for _ in range(20))
         return {addresses(DNSRecord.parse(reply))[0] for reply in replies}
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Hearing(zone, [partial(source, region) for region in took]).run)
         assert await sent_to() == {"192.0.2.2"}
-        assert await sent_to("203.0.113.9") == {"192.0.2.3"}, "what the table says comes first"
+        assert await sent_to(HOSTS[1]) == {"192.0.2.3"}, "what the table says comes first"
         took["eu"] = 0.09
         assert await sent_to() == {"192.0.2.2"}, "not for so little"
         took["eu"] = 0.15
@@ -447,7 +413,10 @@ async def _goes_by_latency() -> None:
 
 @pytest.mark.slow
 def test_clients_of_no_known_place_go_to_the_region_that_answers_soonest() -> None:
-    trio.run(_goes_by_latency, clock=MockClock(autojump_threshold=0))
+    zone = make_near_zone()
+    zone.by_latency = True
+    with asking(zone) as asked:
+        trio.run(_goes_by_latency, zone, asked, clock=MockClock(autojump_threshold=0))
 
 
 def test_a_region_has_one_vote_however_many_nodes_it_has() -> None:
@@ -548,7 +517,7 @@ def test_a_turn_of_the_loop_is_for_all_that_has_come_unless_that_takes_long(monk
                     await trio.lowlevel.checkpoint()
                 nursery.cancel_scope.cancel()
 
-        monkeypatch.setattr(KeptReplies, "answer", answer)
+        monkeypatch.setattr(Zone, "answer", answer)
         trio.run(run, clock=clock)
         return len({*answered})
 

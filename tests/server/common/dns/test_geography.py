@@ -20,7 +20,7 @@ from mmdb_writer import MMDBWriter
 from netaddr import IPSet
 
 from everwrite.errors import ConfigError
-from everwrite.server.common.dns.cache import KeptReplies
+from everwrite.server.common.dns.cache import client_address
 from everwrite.server.common.dns.geography import place_of
 from everwrite.server.common.dns.setup import ZoneError, zone_of
 from everwrite.server.common.dns.zone import Zone
@@ -29,6 +29,7 @@ from everwrite.server.control.traffic import geoip
 from everwrite.server.control.traffic.geoip import GeoFile
 from everwrite.server.control.traffic.powerdns import RemoteBackend
 from everwrite.server.runtime.node import Node, run_node
+from tests.server.common.dns.asking import asking
 from tests.support import eventually_async
 
 NAME = "db.shop.example"
@@ -99,9 +100,10 @@ def test_the_nearest_region_is_for_the_network_that_the_file_names(
     subnet: str, answer: str, scope: int, tmp_path: Path
 ) -> None:
     zone = make_zone(write(tmp_path / "cities.mmdb"))
-    kept, client = KeptReplies(zone, Random(1)), "192.0.2.9"
+    client = "192.0.2.9"
     assert told(zone.answer(query(subnet), ip_address(client), Random(1))) == (answer, scope)
-    assert told(kept.answer(query(subnet), client, udp=True)) == (answer, scope)
+    with asking(zone) as asked:
+        assert told(asked.ask(query(subnet))) == (answer, scope)
     parameters = {"qname": f"{NAME}.", "qtype": "A", "remote": client, "real-remote": subnet}
     line = json.dumps({"method": "lookup", "parameters": parameters}).encode()
     [found] = json.loads(RemoteBackend(zone, Random(1)).answer(line))["result"]
@@ -110,11 +112,10 @@ def test_the_nearest_region_is_for_the_network_that_the_file_names(
 
 def test_who_asks_without_a_subnet_counts_himself(tmp_path: Path) -> None:
     zone = make_zone(write(tmp_path / "cities.mmdb"))
-    kept = KeptReplies(zone, Random(1))
     for client, version, answer in (
         ("81.0.1.1", "A", "192.0.2.2"), ("::ffff:133.1.1.1", "A", "192.0.2.3"), ("2a00:1::1", "AAAA", "2001:db8::2"),
     ):  # fmt: skip
-        reply = kept.answer(bytes(DNSRecord.question(NAME, version).pack()), client, udp=True)
+        reply = zone.answer(bytes(DNSRecord.question(NAME, version).pack()), client_address(client), Random(1))
         assert reply is not None
         assert str(DNSRecord.parse(reply).rr[0].rdata) == answer
 
@@ -164,10 +165,11 @@ def test_scopes_do_not_overlap(zone: Zone, address: int, length: int, other: int
 @pytest.mark.slow
 @given(st.lists(st.tuples(addresses, st.integers(1, 32)), max_size=40))
 def test_replies_that_are_kept_hold_for_each_subnet(zone: Zone, asked: list[tuple[int, int]]) -> None:
-    kept, random = KeptReplies(zone, Random(1)), Random(1)
-    for subnet in asked:
-        packet = query(str(IPv4Network(subnet, strict=False)))
-        assert kept.answer(packet, "192.0.2.9", udp=True) == zone.answer(packet, ip_address("192.0.2.9"), random)
+    random = Random(1)
+    with asking(zone) as server:
+        for subnet in asked:
+            packet = query(str(IPv4Network(subnet, strict=False)))
+            assert server.ask(packet) == zone.answer(packet, ip_address("127.0.0.1"), random)
 
 
 def test_a_file_that_takes_the_place_of_another_counts(
@@ -176,11 +178,9 @@ def test_a_file_that_takes_the_place_of_another_counts(
     monkeypatch.setattr(geoip, "LOOK_SECONDS", 0.01)
     path = write(tmp_path / "cities.mmdb")
     zone = zone_of(NAME, REGIONS, places=PLACES, geoip=path)
-    kept = KeptReplies(zone, Random(1))
 
     def answers() -> list[str]:
-        replies = [kept.answer(bytes(DNSRecord.question(NAME).pack()), f"81.0.{n}.1", udp=True) for n in (1, 2)]
-        return [str(DNSRecord.parse(reply).rr[0].rdata) for reply in replies if reply is not None]
+        return [told(asked.ask(query(f"81.0.{n}.0/24")))[0] for n in (1, 2)]
 
     async def run() -> None:
         async with trio.open_nursery() as nursery:
@@ -195,7 +195,8 @@ def test_a_file_that_takes_the_place_of_another_counts(
             await eventually_async(lambda: answers() == ["192.0.2.3", "192.0.2.1"])
             nursery.cancel_scope.cancel()
 
-    trio.run(run)
+    with asking(zone) as asked:
+        trio.run(run)
 
 
 def test_a_file_that_says_no_places_is_refused(tmp_path: Path) -> None:

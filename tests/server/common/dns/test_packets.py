@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
-from contextlib import contextmanager
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 from random import Random
 from typing import Any
 
@@ -15,66 +13,10 @@ from dnslib import EDNS0, QTYPE, DNSHeader, DNSLabel, DNSQuestion, DNSRecord, ED
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everwrite.server.common.dns.cache import KeptReplies
-from everwrite.server.common.dns.datagrams import Datagrams
 from everwrite.server.common.dns.zone import Zone
 from everwrite.server.control.traffic.nameserver import NameServer
-from tests.server.common.dns.test_dns import COOKIE, NAME, SUBNETS, Made, addresses, make_zone
-from tests.support import has_ipv6
-
-# The second is near to a region, and the others aren't.
-HOSTS = ["127.0.0.1", "127.0.0.2", *(["::1"] if has_ipv6() else [])]
-
-
-def make_near_zone() -> Zone:
-    zone = make_zone()
-    return Zone(NAME, zone.regions, {**zone.near, ip_network("127.0.0.2/32"): ["apac", "eu"]}, zone.servers)
-
-
-class Asking:
-    """Sends packets to a socket, and answers them."""
-
-    def __init__(self, zone: Zone, server: socket.socket, clients: dict[str, socket.socket]) -> None:
-        self.kept = KeptReplies(zone, Random(1))
-        self.left = 0
-        self._server = server
-        self._packets = Datagrams(server)
-        self._clients = clients
-
-    def ask(self, query: bytes, host: str = HOSTS[0]) -> bytes | None:
-        """The reply, None if there is none."""
-        client, port = self._clients[host], self._server.getsockname()[1]
-        client.sendto(query, ("::1" if ":" in host else "127.0.0.1", port))
-        self._packets.receive()
-        for number in self.kept.answer_packets(self._packets):
-            self.left += 1
-            reply = self.kept.answer(self._packets.query(number), self._packets.address(number), udp=True)
-            if reply is not None:
-                self._packets.answer(number, reply)
-        self._packets.send()
-        try:
-            return client.recv(4096)
-        except BlockingIOError:
-            return None
-
-
-@contextmanager
-def asking(zone: Zone) -> Iterator[Asking]:
-    """By IPv4 and IPv6 on one socket, which sees the former as mapped addresses; only by IPv4 if there is no other."""
-    with socket.socket(socket.AF_INET6 if "::1" in HOSTS else socket.AF_INET, socket.SOCK_DGRAM) as server:
-        if server.family == socket.AF_INET6:
-            server.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        server.bind(("", 0))
-        clients = {}
-        for host in HOSTS:
-            clients[host] = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
-            clients[host].bind((host, 0))
-            clients[host].setblocking(False)
-        try:
-            yield Asking(zone, server, clients)
-        finally:
-            for client in clients.values():
-                client.close()
+from tests.server.common.dns.asking import HOSTS, asking
+from tests.server.common.dns.test_dns import COOKIE, NAME, SUBNETS, Made, addresses, make_near_zone, make_zone
 
 
 @pytest.mark.slow

@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 from everwrite.errors import PortInUseError, StorageError
 from everwrite.server.common.dns.setup import zone_of
 from everwrite.server.common.dns.zone import Zone
-from everwrite.server.control.traffic.powerdns import RemoteBackend, listen_unix, serve_unix
+from everwrite.server.common.process.ports import listen_unix
+from everwrite.server.control.traffic.powerdns import SOCKET_MODE, RemoteBackend, serve_unix
 
 NAME = "db.shop.example"
 
@@ -103,20 +104,22 @@ def test_it_takes_a_path_that_nobody_uses(tmp_path: Path) -> None:
     path = tmp_path / "s"
     with socket.socket(socket.AF_UNIX) as abandoned:
         abandoned.bind(str(path))
-    trio.run(talk, path)
+    with listen_unix(path, "--powerdns", SOCKET_MODE) as listener:
+        assert path.stat().st_mode & 0o777 == 0o666
+        trio.run(talk, path, listener)
     assert not path.exists()
     path.write_text("mine")
-    with pytest.raises(StorageError, match="a file already"):
-        listen_unix(path)
+    with pytest.raises(StorageError, match="is no socket"), listen_unix(path, "--powerdns"):
+        pass
     assert path.read_text() == "mine"
 
 
-async def talk(path: Path) -> None:
+async def talk(path: Path, listener: socket.socket) -> None:
     backend = RemoteBackend(make_zone())
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(serve_unix, listen_unix(path), backend.answer)
-        with pytest.raises(PortInUseError):
-            listen_unix(path)
+        nursery.start_soon(serve_unix, listener, backend.answer)
+        with pytest.raises(PortInUseError), listen_unix(path, "--powerdns"):
+            pass
         async with await trio.open_unix_socket(path) as stream:
             line = b'{"method": "initialize", "parameters": {}}\n'
             await stream.send_all(line + line[:9])
