@@ -40,10 +40,12 @@ from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
 from everwrite.server.common.process.descriptors import grow_descriptor_table, raise_descriptor_limit
 from everwrite.server.common.process.name_lookups import NameLookups
-from everwrite.server.common.process.ports import close_all, listen, listen_unix, trio_listeners
+from everwrite.server.common.process.ports import listen, listen_unix, trio_listeners
+from everwrite.server.common.settings.cert_rotation import Rotation
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.node_config import cluster_port
 from everwrite.server.common.settings.policies import Policies, configured_policies
+from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.common.util.addresses import split_address
 from everwrite.server.common.util.cadence import IDLE_SECONDS, next_beat, poll_interval
 from everwrite.server.common.util.native_loop import NativeLoop
@@ -67,7 +69,6 @@ from everwrite.server.runtime.subsystems.causality import Causality
 from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
 from everwrite.server.runtime.subsystems.conflicts import Conflicts, open_journal
 from everwrite.server.runtime.subsystems.core import Core
-from everwrite.server.runtime.subsystems.credentials import Credentials
 from everwrite.server.runtime.subsystems.deferred import assemble_intake
 from everwrite.server.runtime.subsystems.discovery import assemble_discovery
 from everwrite.server.runtime.subsystems.events import Events
@@ -134,8 +135,9 @@ class Node:
         self.core, config = core, core.config
         budget = descriptor_budget(config)
         self._peering = peering = Peering(core)
-        self.credentials = Credentials(core, peering)
-        self.redis = redis = RedisServer(self, core, peering, self.credentials.tokens, budget)
+        self.certificates = Rotation(config, peering.transport.use_certificates)
+        self.tokens = SessionTokens(config, core.store.store_id)
+        self.redis = redis = RedisServer(self, core, peering, self.tokens, budget)
         self.messaging = messaging = Messaging(core, peering, redis)
         self.routing = routing = Routing(core, redis, messaging)
         self.events = events = Events(self, core, redis, messaging, routing)
@@ -172,8 +174,10 @@ class Node:
         if config.auto_join:
             marker = RingFile(config.data, "joined")
             self._auto_join = AutoJoin(routing.ring, own_ring_node(config), marker, self.web.multi_key_traffic)
-            failover.readiness.add(self._auto_join.ready_reasons)
-        self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
+            failover.ready_checks.append(self._auto_join.ready_reasons)
+        self.reloader = Reloader(
+            load or (lambda: config), core, redis, self.certificates, self.tokens, failover, self.web
+        )
         self._rebuild = RebuildGate(core, failover, self.web)
         listings, waits = self.scattering.key_commands, self.scattering.waits
         redis.control.add(ReplicationCommands(redis, intake, listings, waits, conflicts.resolvers).handlers())
@@ -197,7 +201,7 @@ class Node:
         if failure is not None:
             return [f"the store has failed: {failure}"]
         reasons = {"starting": ["the node is starting"], "draining": ["the node is draining: it is shutting down"]}
-        return reasons.get(self.state) or self.failover.readiness.reasons()
+        return reasons.get(self.state) or self.failover.ready_reasons()
 
     def status(self) -> dict[str, Any]:
         """What /v1/status shows."""
@@ -224,7 +228,7 @@ class Node:
             **self.core.clock.statistics(),
             **self.routing.serial.statistics(),
             **self.messaging.transport.statistics(),
-            **self.credentials.certificates.statistics(),
+            **self.certificates.statistics(),
             **self.conflicts.journal.statistics(),
             **self.conflicts.resolvers.statistics(),
             **self.regions.rights.statistics(),
@@ -244,21 +248,15 @@ class Node:
         """Serve until a signal or cancellation. Raises `StorageError` when the store fails."""
         config, frontend, tls = self.config, self.redis.frontend, self.redis.tls
         with ExitStack() as opened:
-            redis = listen(config.host, config.redis_port, "redis_port")
-            opened.callback(close_all, redis)
-            clustered = listen(config.host, cluster_port(config), "redis_cluster_port") if config.redis_cluster else []
-            opened.callback(close_all, clustered)
-            sentinel = listen(config.host, config.sentinel_port, "sentinel_port") if config.sentinel_port else []
-            opened.callback(close_all, sentinel)
+            bind = partial(listen, opened)
+            redis = bind(config.host, config.redis_port, "redis_port")
+            clustered = bind(config.host, cluster_port(config), "redis_cluster_port") if config.redis_cluster else []
+            sentinel = bind(config.host, config.sentinel_port, "sentinel_port") if config.sentinel_port else []
             plain_port = config.tls.plain_port if config.tls is not None else 0
-            plain = listen(config.host, plain_port, "tls.plain_port") if plain_port else []
-            opened.callback(close_all, plain)
-            http = listen(config.host, config.http_port, "http_port")
-            opened.callback(close_all, http)
-            peers = listen(config.peer_host, config.peer_port, "peer_port") if config.certs is not None else []
-            opened.callback(close_all, peers)
-            agent = listen(*split_address(config.agent_check), "agent_check") if config.agent_check else []
-            opened.callback(close_all, agent)
+            plain = bind(config.host, plain_port, "tls.plain_port") if plain_port else []
+            http = bind(config.host, config.http_port, "http_port")
+            peers = bind(config.peer_host, config.peer_port, "peer_port") if config.certs is not None else []
+            agent = bind(*split_address(config.agent_check), "agent_check") if config.agent_check else []
             path = config.redis_socket
             unix = [opened.enter_context(listen_unix(path, "redis_socket"))] if path is not None else []
             opened.callback(close_frontend, frontend)
@@ -331,14 +329,14 @@ class Node:
 
     def _background_tasks(self) -> list[Callable[[], Awaitable[object]]]:
         """The tasks of the subsystems, in the order in which they start."""
-        credentials, routing, multi_node = self.credentials, self.routing, self.multi_node
+        routing, multi_node = self.routing, self.multi_node
         regions, conflicts, failover = self.regions, self.conflicts, self.failover
         coordination = routing.coordination
         parts = (
-            credentials.certificates, routing.answers, routing.remote, self.intake, routing.serial, routing.recovery,
+            self.certificates, routing.answers, routing.remote, self.intake, routing.serial, routing.recovery,
             routing.forwarder, routing.home_server, multi_node.missed_keys, multi_node.watermarks, *regions.agents,
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
-            credentials.tokens, coordination.gate, multi_node.orphan_waits,
+            self.tokens, coordination.gate, multi_node.orphan_waits,
             self.scattering.key_commands, self.scattering.sweeps, self.search,
             self.redis.access, self.messaging.pubsub, self.web.backups, self._auto_join,
             self.web.monitor, self.web.margins, self.web.big_keys, self.web.address_lookup, self.web.history,

@@ -13,7 +13,7 @@ from everwrite.api.database import Database, open_database
 from everwrite.errors import ConfigError, EverwriteError, PeerError, StorageError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
-from everwrite.server.common.process.ports import close_all, listen, trio_listeners
+from everwrite.server.common.process.ports import listen, trio_listeners
 from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.cert_rotation import Rotation
 from everwrite.server.common.settings.client_tls import ClientTls
@@ -122,8 +122,7 @@ async def run_witness(config: NodeConfig, *, task_status: trio.TaskStatus[None] 
                 (config.host, "redis_port", refusals.redis),
                 (config.host, "http_port", refusals.http),
             ):
-                sockets = listen(host, getattr(config, setting), setting)
-                opened.callback(close_all, sockets)
+                sockets = listen(opened, host, getattr(config, setting), setting)
                 ports.append(sockets[0].getsockname()[1])
                 nursery.start_soon(accepting.serve, handler, trio_listeners(sockets))
             for task in (voting.run, voting.certificates.run, *([tls.run] if tls else ())):

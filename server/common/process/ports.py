@@ -3,7 +3,7 @@
 import errno
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -12,21 +12,24 @@ import trio
 from everwrite.errors import PortInUseError, StorageError
 from everwrite.server.common.util.addresses import DUAL_STACK
 
-__all__ = ["close_all", "listen", "listen_unix", "trio_listeners"]
+__all__ = ["listen", "listen_unix", "trio_listeners"]
 
 BACKLOG: Final = 1024
 SOCKET_MODE: Final = 0o660
 
 
-def listen(host: str, port: int, setting: str) -> list[socket.socket]:
-    """Listening sockets on every address of `host`. Raises `PortInUseError`, or OSError naming the setting."""
+def listen(opened: ExitStack, host: str, port: int, setting: str) -> list[socket.socket]:
+    """Listening sockets on every address of `host`, which `opened` closes.
+
+    Raises `PortInUseError`, or `StorageError` naming the setting.
+    """
     sockets: list[socket.socket] = []
     try:
         for family, kind, number, _, address in socket.getaddrinfo(
             None if host == DUAL_STACK else host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         ):
             try:
-                sock = socket.socket(family, kind, number)
+                sock = opened.enter_context(socket.socket(family, kind, number))
             except OSError as error:
                 if host == DUAL_STACK and error.errno == errno.EAFNOSUPPORT:
                     continue  # a kernel without IPv6
@@ -38,8 +41,6 @@ def listen(host: str, port: int, setting: str) -> list[socket.socket]:
             sock.bind((address[0], port or sockets[0].getsockname()[1], *address[2:]))
             sock.listen(BACKLOG)
     except OSError as error:
-        for sock in sockets:
-            sock.close()
         if error.errno == errno.EADDRINUSE:
             raise PortInUseError(
                 f"{setting} = {port}: something listens on port {port} of {host} already: "
@@ -91,9 +92,3 @@ def trio_listeners(sockets: list[socket.socket]) -> list[trio.SocketListener]:
     for sock in sockets:
         sock.setblocking(False)
     return [trio.SocketListener(trio.socket.from_stdlib_socket(sock)) for sock in sockets]
-
-
-def close_all(sockets: list[socket.socket]) -> None:
-    """Close them."""
-    for sock in sockets:
-        sock.close()

@@ -55,7 +55,7 @@ class Rotation:
 
     async def look(self) -> None:
         """Use the files if they have changed and are good."""
-        if loaded := await self._files.reload(self._load):
+        if loaded := await self._files.reload_in_thread(self._load):
             server, client, self._expires = loaded
             self._rotations += 1
             self._use(server, client)

@@ -118,7 +118,7 @@ def make_node(
     """
     if node in RESERVED_NODES:
         raise ConfigError(f"node {node!r}: its files would replace {RESERVED_NODES[node]}; choose another name")
-    authorities = _load_authorities(folder / "ca.pem")
+    authorities = _load_certificates(folder / "ca.pem")
     authority_key = _load_key(folder / "ca.key")
     authority = next((each for each in authorities if each.public_key() == authority_key.public_key()), None)
     if authority is None:
@@ -272,12 +272,12 @@ def _read(path: Path, hint: str = "; `everwrite certs` makes certificates") -> b
 
 def cluster_of(authority: Path) -> str:
     """The name of the cluster whose certificate authority is in this file. Raises `ConfigError`."""
-    return _organization(_load_certificate(authority), authority)
+    return _organization(_load_certificates(authority)[0], authority)
 
 
 def has_hosts(path: Path, hosts: Iterable[str]) -> bool:
     """Whether a certificate from `make_node` is valid for exactly these names and addresses. Raises `ConfigError`."""
-    names = _load_certificate(path).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    names = _load_certificates(path)[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return {name for name in names if not isinstance(name, x509.UniformResourceIdentifier)} == set(
         map(_general_name, hosts)
     )
@@ -285,19 +285,11 @@ def has_hosts(path: Path, hosts: Iterable[str]) -> bool:
 
 def expiry_of(path: Path) -> int:
     """When the first certificate in a PEM file expires, in Unix seconds. Raises `ConfigError`."""
-    return int(_load_certificate(path).not_valid_after_utc.timestamp())
+    return int(_load_certificates(path)[0].not_valid_after_utc.timestamp())
 
 
-def _load_certificate(path: Path) -> x509.Certificate:
-    content = _read(path)
-    try:
-        return x509.load_pem_x509_certificate(content)
-    except ValueError as error:
-        raise ConfigError(f"{path}: is not a PEM certificate: {error}") from error
-
-
-def _load_authorities(path: Path) -> list[x509.Certificate]:
-    """All authorities in a file: several while one takes the place of another."""
+def _load_certificates(path: Path) -> list[x509.Certificate]:
+    """All certificates in a file. It has several authorities while one takes the place of another."""
     content = _read(path)
     try:
         return x509.load_pem_x509_certificates(content)
@@ -334,8 +326,8 @@ def check_certs(config: NodeConfig) -> datetime.datetime | None:
     certs = config.certs
     if certs is None:
         return None
-    authorities = _load_authorities(certs.ca)
-    certificate = _load_certificate(certs.cert)
+    authorities = _load_certificates(certs.ca)
+    certificate = _load_certificates(certs.cert)[0]
     authority = _issuer(certificate, authorities, certs)
     now = datetime.datetime.now(datetime.UTC)
     for path, one in ((certs.ca, authority), (certs.cert, certificate)):
@@ -371,10 +363,9 @@ def _own_identity(certificate: x509.Certificate, path: Path) -> Identity:
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     except x509.ExtensionNotFound, ValueError:
         uris = []
-    identities = [match for match in map(_URI.fullmatch, uris) if match]
-    if len(identities) != 1:
+    if (identity := _identity_in(uris)) is None:
         raise ConfigError(f"{path}: has no node identity: must be made by `everwrite certs node`")
-    return identities[0][1], identities[0][2], identities[0][3]
+    return identity
 
 
 def server_context(certs: Certs) -> ssl.SSLContext:
@@ -430,11 +421,15 @@ def peer_identity(connection: HasPeerCertificate) -> Identity:
     """
     certificate = connection.getpeercert() or {}
     uris = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    identities = [match for match in map(_URI.fullmatch, uris) if match]
-    if len(identities) != 1:
+    if (identity := _identity_in(uris)) is None:
         shown = ", ".join(uris)[:200] or "no URI"
         raise PeerError(
             f"the peer's certificate must have one URI everwrite://CLUSTER/REGION/NODE, and has {shown}: "
             "make it with `everwrite certs node`"
         )
-    return identities[0][1], identities[0][2], identities[0][3]
+    return identity
+
+
+def _identity_in(uris: Iterable[str]) -> Identity | None:
+    found = [(match[1], match[2], match[3]) for match in map(_URI.fullmatch, uris) if match]
+    return found[0] if len(found) == 1 else None

@@ -37,7 +37,7 @@ class ClientTls:
         self.requires_certificate = settings.ca is not None and settings.client_certificates != "optional"
         self.names_users = settings.client_user is not None
         self._files = Reloader(
-            filter(None, (settings.cert, settings.key, settings.ca)),
+            (settings.cert, settings.key, settings.ca),
             partial(logger.error, "tls: the old files stay in use: %s [event=tls_refused]"),
         )
         # Each gets a Redis client whose handshake is complete, and the `user_names` of its certificate.
@@ -69,7 +69,7 @@ class ClientTls:
 
     async def reload(self) -> None:
         """Use the files if they have changed and are valid. Open connections are not affected."""
-        if loaded := await self._files.reload(self._load):
+        if loaded := await self._files.reload_in_thread(self._load):
             self._redis, self._http, self.expires = loaded
             logger.info("tls: %s was reloaded [event=tls_reloaded]", self._settings.cert)
 

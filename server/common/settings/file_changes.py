@@ -8,7 +8,7 @@ import trio
 
 from everwrite.errors import ConfigError
 
-__all__ = ["LOOK_SECONDS", "Reloader", "Signature", "signature_of"]
+__all__ = ["LOOK_SECONDS", "Reloader", "signature_of"]
 
 # How often such files are looked at.
 LOOK_SECONDS: Final = 10.0
@@ -29,26 +29,32 @@ def signature_of(paths: Iterable[Path]) -> Signature:
 
 
 class Reloader:
-    """Files that are replaced one after the other, so that `report` hears only of a failure that repeats."""
+    """Loads files again when they have changed, until that succeeds. `report` hears once of each refused version.
 
-    def __init__(self, paths: Iterable[Path], report: Callable[[ConfigError], object]) -> None:
-        self._paths, self._report = [*paths], report
+    Several files are replaced one after the other, so their failure is reported only if it repeats.
+    """
+
+    def __init__(self, paths: Iterable[Path | None], report: Callable[[ConfigError], object]) -> None:
+        self._paths, self._report = [*filter(None, paths)], report
         self._used = signature_of(self._paths)
         self._refused: Signature | None = None
         self._reported: Signature | None = None
 
-    async def reload[T](self, load: Callable[[], T]) -> T | None:
-        """What `load` returns in a thread; None if the files are unchanged, or it raises `ConfigError`."""
+    def reload[T](self, load: Callable[[], T]) -> T | None:
+        """What `load` returns; None if the files are unchanged, or it raises `ConfigError`."""
         if (signature := signature_of(self._paths)) == self._used:
-            self._refused = None
             return None
         try:
-            loaded = await trio.to_thread.run_sync(load)
+            loaded = load()
         except ConfigError as error:
-            if signature == self._refused and signature != self._reported:
+            if signature != self._reported and (signature == self._refused or len(self._paths) == 1):
                 self._reported = signature
                 self._report(error)
             self._refused = signature
             return None
         self._used = signature
         return loaded
+
+    async def reload_in_thread[T](self, load: Callable[[], T]) -> T | None:
+        """As `reload`, for a `load` that is too slow for the event loop."""
+        return None if signature_of(self._paths) == self._used else await trio.to_thread.run_sync(self.reload, load)

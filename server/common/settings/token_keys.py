@@ -6,7 +6,8 @@ what the node couldn't start with is left alone. Without a file tokens are unsig
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -14,8 +15,7 @@ import trio
 
 from everwrite.crdt.tokens import TokenKey, decode_token, encode_token
 from everwrite.errors import ConfigError
-from everwrite.server.common.settings.file_changes import LOOK_SECONDS, signature_of
-from everwrite.util.resources import out_of_descriptors
+from everwrite.server.common.settings.file_changes import LOOK_SECONDS, Reloader
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.node_config import NodeConfig
@@ -78,10 +78,10 @@ class SessionTokens:
         self._path = None if config is None else config.token_keys
         self._cluster = "" if config is None else config.cluster
         self._store_id = store_id
-        self._looked = signature_of([self._path] if self._path is not None else ())
-        self._keys: Sequence[TokenKey | None] = (
-            (None,) if self._path is None else read_token_keys(self._path, self._cluster)
+        self._file = Reloader(
+            [self._path], partial(logger.error, "token keys: the old ones stay in use: %s [event=token_keys_refused]")
         )
+        self._keys = self._load()
         if store_id is not None:
             _by_store[store_id] = self
 
@@ -105,21 +105,16 @@ class SessionTokens:
 
     def look(self) -> None:
         """Use the file if it has changed and is good."""
-        if self._path is None or (signature := signature_of([self._path])) == self._looked:
-            return
-        self._looked = signature
-        try:
-            self._keys = read_token_keys(self._path, self._cluster)
-        except ConfigError as error:
-            logger.error("token keys: the old ones stay in use: %s [event=token_keys_refused]", error)
-            if out_of_descriptors(error.__cause__ or error):
-                self._looked = ()  # the file may be good: read it again
-            return
-        names = [UNSIGNED if key is None else key.name.hex() for key in self._keys]
-        logger.info(
-            "token keys: new ones are in use: %s signs, all of %s are accepted [event=token_keys_rotated]",
-            names[0], ", ".join(names),
-        )  # fmt: skip
+        if keys := self._file.reload(self._load):
+            self._keys = keys
+            names = [UNSIGNED if key is None else key.name.hex() for key in keys]
+            logger.info(
+                "token keys: new ones are in use: %s signs, all of %s are accepted [event=token_keys_rotated]",
+                names[0], ", ".join(names),
+            )  # fmt: skip
+
+    def _load(self) -> list[TokenKey | None]:
+        return [None] if self._path is None else read_token_keys(self._path, self._cluster)
 
 
 _by_store: Final[dict[int, SessionTokens]] = {}

@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
-from everwrite.server.common.settings.file_changes import Signature, signature_of
+from everwrite.server.common.settings.file_changes import Reloader
 from everwrite.server.common.settings.node_config import Etcd
 from everwrite.server.common.util.http_client import async_client, root_cause, tls_context
 
@@ -84,12 +84,12 @@ class EtcdClient:
         self._at = 0
         self._token = ""
         self._calls = 0  # that are under way
-        self._seen = self._signature()
+        self._files = Reloader(
+            (config.ca, config.cert, config.key),
+            partial(logger.warning, "%s; the previous files stay in use [event=etcd_files_refused]"),
+        )
         self._context = _context(config)
         self._http = self._client()
-
-    def _signature(self) -> Signature:
-        return signature_of(path for path in (self._config.ca, self._config.cert, self._config.key) if path is not None)
 
     def _client(self) -> httpx2.AsyncClient:
         timeout = httpx2.Timeout(CALL_SECONDS, connect=CONNECT_SECONDS)
@@ -97,15 +97,9 @@ class EtcdClient:
 
     async def _refresh(self) -> None:
         """Use the files anew if they have changed, once no call needs the old connections."""
-        if self._calls or (seen := self._signature()) == self._seen:
+        if self._calls or (context := self._files.reload(partial(_context, self._config))) is None:
             return
-        self._seen = seen
-        try:
-            self._context = _context(self._config)
-        except ConfigError as error:
-            # They may be replaced one after the other.
-            logger.warning("%s; the previous files stay in use [event=etcd_files_refused]", error)
-            return
+        self._context = context
         old, self._http = self._http, self._client()
         logger.info("new certificates are in use for etcd [event=etcd_files]")
         await old.aclose()

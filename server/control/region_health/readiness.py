@@ -1,10 +1,7 @@
-"""Readiness: whether clients and its region can rely on this node, and if not, why.
-
-`/readyz`, `/v1/status`, the HAProxy agent check and the anycast announcer all use this one list of reasons.
-"""
+"""The part of a node's readiness that depends on its replicas: whether it can read every partition."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Iterator, Set
 from typing import TYPE_CHECKING
 
 from everwrite.errors import Unavailable
@@ -16,24 +13,7 @@ if TYPE_CHECKING:
     from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.quorum.coordinator import Coordination
 
-__all__ = ["Readiness", "ReplicaCheck"]
-
-Check = Callable[[], Iterable[str]]
-
-
-class Readiness:
-    """A list of checks. Each returns its reasons why the node cannot serve, and must not block."""
-
-    def __init__(self, *checks: Check) -> None:
-        self._checks = list(checks)
-
-    def add(self, check: Check) -> None:
-        """Add a check; its reasons are listed after those of the earlier ones."""
-        self._checks.append(check)
-
-    def reasons(self) -> list[str]:
-        """The reasons of all checks; empty when the node is ready."""
-        return [reason for check in self._checks for reason in check()]
+__all__ = ["ReplicaCheck"]
 
 
 class ReplicaCheck:

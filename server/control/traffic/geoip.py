@@ -11,6 +11,7 @@ import trio
 from everwrite.errors import ConfigError
 from everwrite.server.common.dns.geography import Places, says_where
 from everwrite.server.common.dns.message import Address
+from everwrite.server.common.settings.file_changes import signature_of
 
 if TYPE_CHECKING:
     from everwrite.server.common.dns.zone import Zone
@@ -34,7 +35,7 @@ class GeoFile:
     def __init__(self, zone: Zone, path: Path, *, strict: bool = True) -> None:
         self._zone = zone
         self._path = path
-        self._seen = self._look()
+        self._seen = signature_of([path])
         if find_spec("maxminddb") is None:
             raise ConfigError("GeoIP lookups need maxminddb: pip install 'everwrite[geoip]'")
         try:
@@ -48,8 +49,8 @@ class GeoFile:
         """Look for another file now and then, until cancelled. One that can't be read changes nothing."""
         while True:
             await trio.sleep(LOOK_SECONDS)
-            seen = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True)
-            if seen is None or seen == self._seen:
+            seen = await trio.to_thread.run_sync(signature_of, [self._path], abandon_on_cancel=True)
+            if None in seen or seen == self._seen:
                 continue
             self._seen = seen
             try:
@@ -59,14 +60,6 @@ class GeoFile:
                 continue
             self._zone.version += 1
             logger.info("reloaded the GeoIP database %s [event=geoip]", self._path)
-
-    def _look(self) -> tuple[int, int, int] | None:
-        """What tells this file from another; None when there is none."""
-        try:
-            found = self._path.stat()
-        except OSError:
-            return None
-        return found.st_ino, found.st_size, found.st_mtime_ns
 
     def _read(self) -> Places:
         import maxminddb

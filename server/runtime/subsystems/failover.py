@@ -1,5 +1,6 @@
 """Health, readiness and failover of a node and its region."""
 
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -19,7 +20,7 @@ from everwrite.server.control.region_health.initial_sync import InitialSync
 from everwrite.server.control.region_health.listeners import AddressBook
 from everwrite.server.control.region_health.loading_gate import LoadingGate
 from everwrite.server.control.region_health.manual_failover import Failing
-from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
+from everwrite.server.control.region_health.readiness import ReplicaCheck
 from everwrite.server.control.region_health.rejoin import Rejoin
 from everwrite.server.control.witness.agent import WitnessAgent
 from everwrite.server.replication.leadership.fitness import Fault
@@ -128,16 +129,17 @@ class Failover:
             core.reachable_members, transport.review_leases,
         )  # fmt: skip
         remote.instant_servers[HEALTH] = self.health.serve
-        self.readiness = Readiness(
+        # Each returns its reasons why the node cannot serve, and must not block.
+        self.ready_checks: list[Callable[[], Iterable[str]]] = [
             core.clock.ready_reasons,
             replicas,
             self.review_progress,
             regions.first_settings.ready_reasons,
             self.health.disk_failures,
             regions.move_sync.ready_reasons,
-        )
+        ]
         if level.within_region is not Level.ONE:
-            self.readiness.add(evidence.stall_reasons)
+            self.ready_checks.append(evidence.stall_reasons)
         replicator.fitness.checks.append(self._faults)
         core.healer.watchers.append(transport.review_leases)
         self.failing = Failing(
@@ -158,6 +160,10 @@ class Failover:
         while True:
             busy = self.review_progress() or self.loading.closed
             await (next_beat(CATCH_UP_POLL_SECONDS) if busy else next_poll(POLL_SECONDS))
+
+    def ready_reasons(self) -> list[str]:
+        """The reasons of all `ready_checks`; empty when the node is ready."""
+        return [reason for check in self.ready_checks for reason in check()]
 
     def review_progress(self) -> list[str]:
         """Open or close the loading gate, and return why the node has not caught up. Replication must have started."""

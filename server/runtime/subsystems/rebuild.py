@@ -41,7 +41,7 @@ class RebuildGate:
         self._quarantine = Quarantine(core.config.data)
         self.closed = self._quarantine.rebuilding
         web.guard.loading = REASON if self.closed else ""
-        failover.readiness.add(lambda: [REASON] if self.closed else [])
+        failover.ready_checks.append(lambda: [REASON] if self.closed else [])
         if self.closed:
             core.replicator.fitness.checks.append(lambda: Fault.BEHIND.when(self.closed))
 

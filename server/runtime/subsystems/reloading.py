@@ -7,9 +7,10 @@ from typing import Final
 import trio
 
 from everwrite.errors import ConfigError
+from everwrite.server.common.settings.cert_rotation import Rotation
 from everwrite.server.common.settings.node_config import NodeConfig
+from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.runtime.subsystems.core import Core
-from everwrite.server.runtime.subsystems.credentials import Credentials
 from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.web import Web
@@ -32,11 +33,13 @@ class Reloader:
         load: Callable[[], NodeConfig],
         core: Core,
         redis: RedisServer,
-        credentials: Credentials,
+        certificates: Rotation,
+        tokens: SessionTokens,
         failover: Failover,
         web: Web,
     ) -> None:
-        self._load, self._core, self._redis, self._credentials = load, core, redis, credentials
+        self._load, self._core, self._redis = load, core, redis
+        self._certificates, self._tokens = certificates, tokens
         self._alerts, self._monitor = failover.health.alerts, web.monitor
         self._applied = core.config
         self._lock = trio.Lock()
@@ -45,8 +48,8 @@ class Reloader:
         """Reload, and log the outcome. Invalid or unreadable settings change nothing."""
         async with self._lock:
             try:
-                await self._credentials.certificates.look()
-                self._credentials.tokens.look()
+                await self._certificates.look()
+                self._tokens.look()
                 self._redis.access.review()
                 if self._redis.tls is not None:
                     await self._redis.tls.reload()

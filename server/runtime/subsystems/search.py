@@ -47,7 +47,7 @@ def assemble_search(
         foreign_stores=foreign_stores,
         is_running=lambda: node.state == "ready",
         is_finalized=lambda: core.replicator.version.current.release >= Release(0, 7),
-        has_caught_up=lambda: node.state == "ready" and not failover.readiness.reasons(),
+        has_caught_up=lambda: node.state == "ready" and not failover.ready_reasons(),
         review_leases=messaging.transport.review_leases,
         note_denial=lambda client, user, key: redis.access.record(user, client.id, "toplevel", "key", key),
         index_bytes=core.config.index_bytes,

@@ -6,11 +6,12 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.errors import ConfigError, EverwriteError
+from everwrite.errors import EverwriteError
 from everwrite.server.commands.auth.audit import Audit
 from everwrite.server.commands.auth.directory import CERTIFICATE, NO_PASSWORD, Directory
 from everwrite.server.commands.auth.logins import Logins, TooManyLogins
@@ -19,10 +20,9 @@ from everwrite.server.commands.auth.rules import DEFAULT, User
 from everwrite.server.commands.resp.arguments import LATER, CommandError
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.config import PASSWORD_VARIABLE
-from everwrite.server.common.settings.file_changes import signature_of
+from everwrite.server.common.settings.file_changes import Reloader
 from everwrite.server.common.util.callers import Caller
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
-from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -53,8 +53,10 @@ class Access:
         self._reviewed_at = -math.inf
         self._stored, self._stored_names = trio.Event(), set[bytes]()
         self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[object]]]](math.inf)
-        self._signature = signature_of([self._file] if self._file else [])
-        self._load_passwords()
+        self._reloader = Reloader(
+            [self._file], partial(logger.error, "passwords: the old ones stay in use: %s [event=passwords_refused]")
+        )
+        self.directory.set_local_passwords(self._read_passwords())
         self.directory.watchers.append(self._end_revoked)
         self.policy.watch(self.record)
 
@@ -70,15 +72,9 @@ class Access:
         if trio.current_time() < self._reviewed_at + REVIEW_SECONDS:
             return
         self._reviewed_at = trio.current_time()
-        if self._file is not None and (signature := signature_of([self._file])) != self._signature:
-            self._signature = signature
-            try:
-                self._load_passwords()
-                logger.info("passwords: %s was reloaded [event=passwords_reloaded]", self._file)
-            except ConfigError as error:
-                logger.error("passwords: the old ones stay in use: %s [event=passwords_refused]", error)
-                if out_of_descriptors(error.__cause__ or error):
-                    self._signature = ()  # the file may be good: read it again
+        if passwords := self._reloader.reload(self._read_passwords):
+            self.directory.set_local_passwords(passwords)
+            logger.info("passwords: %s was reloaded [event=passwords_reloaded]", self._file)
         self.directory.refresh()
         if self.policy.requires_login:
             self._frontend.client_control.close_anonymous(LOGIN_SECONDS)
@@ -150,10 +146,9 @@ class Access:
         names = {"auth": "auth", "command": "cmd", "key": "key", "channel": "channel", "database": "db"}
         return {f"acl_access_denied_{name}": self.audit.counts[reason] for reason, name in names.items()}
 
-    def _load_passwords(self) -> None:
+    def _read_passwords(self) -> list[bytes]:
         variable = os.fsencode(os.environ.get(PASSWORD_VARIABLE, ""))
-        passwords = read_password_file(self._file) if self._file else filter(None, [variable])
-        self.directory.set_local_passwords(passwords)
+        return read_password_file(self._file) if self._file else [*filter(None, [variable])]
 
     async def _apply_stored(self) -> None:
         while True:

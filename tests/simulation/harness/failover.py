@@ -57,7 +57,7 @@ class FailoverPath(ClusterPath):
         return multi_node
 
     def ready_reasons(self) -> list[str]:
-        return self.failover.readiness.reasons()
+        return self.failover.ready_reasons()
 
     def is_ready(self) -> bool:
         """As `ready_reasons`, from outside the process."""

@@ -20,6 +20,6 @@ from everwrite.server.runtime.subsystems.reloading import Reloader
 )
 def test_a_failed_reload_is_logged_and_changes_nothing(read, message, caplog):
     failover = Mock()
-    trio.run(Reloader(read, Mock(), Mock(tls=None), Mock(certificates=AsyncMock()), failover, Mock()).reload)
+    trio.run(Reloader(read, Mock(), Mock(tls=None), AsyncMock(), Mock(), failover, Mock()).reload)
     assert f"{message} [event=reload_refused]" in caplog.text
     failover.health.alerts.configure.assert_not_called()

@@ -17,7 +17,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
 from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
 from everwrite.server.control.region_health.initial_sync import GRACE_SECONDS, SURVEY_PATIENCE_SECONDS, InitialSync
-from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
+from everwrite.server.control.region_health.readiness import ReplicaCheck
 from everwrite.server.replication.protocol.effects import RegionChanged
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import Identity
@@ -39,7 +39,7 @@ def replica_reasons(ring: Ring | None, alive: str, level: Level, *, recovering: 
     region = RegionChanged(tuple("abcd"), tuple(name in alive for name in "abcd"), (0,) * 4, recovering)
     coordination: Any = SimpleNamespace(region=region)
     membership: Any = SimpleNamespace(ring=ring, lost=None)
-    return Readiness(ReplicaCheck(coordination, membership, SimpleNamespace(admit=admit), level)).reasons()
+    return list(ReplicaCheck(coordination, membership, SimpleNamespace(admit=admit), level)())
 
 
 @pytest.mark.parametrize(
@@ -63,9 +63,6 @@ def test_every_partition_must_be_readable(nodes: str, alive: str, level: Level, 
 
 def test_all_reasons_are_listed() -> None:
     assert len(replica_reasons(ring_of("abc"), "a", Level.LOCAL_QUORUM, recovering=True)) == 2
-    readiness = Readiness(lambda: ["one"], list)
-    readiness.add(lambda: ["two"])
-    assert readiness.reasons() == ["one", "two"]
 
 
 def report(region: str, node: str, **fields: Any) -> HealthReport:

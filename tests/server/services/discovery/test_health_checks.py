@@ -99,7 +99,7 @@ def unready(tmp_path_factory):
         with server.connect() as peer:
             peer.ask("CLIENT", "SETNAME", "ew.failover")
             eventually(lambda: peer.ask("PING") == PONG)
-        server.call(server.node.failover.readiness.add, lambda: ["the disk hangs"])
+        server.call(server.node.failover.ready_checks.append, lambda: ["the disk hangs"])
         yield server
 
 
