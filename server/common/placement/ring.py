@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cached_property, lru_cache
 from itertools import accumulate, pairwise
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -328,15 +328,11 @@ class Ring:
         except msgspec.DecodeError:
             return False
 
-    @classmethod
-    def decode(cls, document: bytes) -> Ring:
-        """The ring in a document. Raises `ProtocolError` that says what is wrong with it."""
-        return cls._decoded(document)
-
     # Each node tells its region's ring at each greeting: it is the same one nearly always.
-    @classmethod
+    @staticmethod
     @lru_cache(maxsize=16)
-    def _decoded(cls, document: bytes) -> Ring:
+    def decode(document: bytes) -> Ring:
+        """The ring in a document. Raises `ProtocolError` that says what is wrong with it."""
         try:
             wire = _decoder.decode(document)
             ring = _from_wire(wire)
@@ -600,12 +596,8 @@ def _from_wire(wire: _RingOnWire) -> Ring:
             raise ValueError(f"partition {move.partition} of {partitions} is on the move")
         current = assignments[move.partition].current
         assignments[move.partition] = Assignment(current, named(move.next), move.phase, move.since)
-    nodes = {node.name: RingNode(*_fields(node)) for node in wire.nodes}
+    nodes = {node.name: RingNode(*msgspec.structs.astuple(node)) for node in wire.nodes}
     target = None if wire.target is None else named(wire.target)
     ring = Ring(wire.region, wire.epoch, partitions, width, nodes, tuple(assignments), target)
     _check(ring)
     return ring
-
-
-def _fields(node: _NodeOnWire) -> tuple[Any, ...]:
-    return msgspec.structs.astuple(node)

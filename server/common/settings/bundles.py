@@ -323,14 +323,7 @@ def update_file(path: Path, content: bytes, *, mode: int | None = None) -> bool:
     with suppress(OSError):
         if path.read_bytes() == content:
             return False
-    if mode is None:
-        certs.write_files({path: content}, force=True)
-        return True
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        certs.replace_file(path, content, mode=mode)
-    except OSError as error:
-        raise ConfigError(f"{path}: can't be written: {error.strerror}") from error
+    certs.write_files({path: content}, force=True, mode=mode)
     return True
 
 

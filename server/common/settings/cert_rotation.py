@@ -37,6 +37,7 @@ class Rotation:
         self._files = Reloader(
             (config.certs.ca, config.certs.cert, config.certs.key) if config.certs else (),
             partial(logger.error, "certificates: the old ones stay in use: %s [event=certificates_refused]"),
+            patient=True,
         )
         self._warned_at = float("-inf")
 

@@ -229,15 +229,16 @@ def _pem_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     )
 
 
-def write_files(files: Mapping[Path, bytes], *, force: bool) -> None:
-    """Write all files, or none when one is there already. Keys and passwords are never readable by others."""
+def write_files(files: Mapping[Path, bytes], *, force: bool, mode: int | None = None) -> None:
+    """Write all files, or none when one is there already. Without `mode`, only keys and passwords are private."""
     there = [str(path) for path in files if os.path.lexists(path)]
     if there and not force:
         raise ConfigError(f"{', '.join(there)}: exists already and is kept; --force replaces it")
     for path, content in files.items():
         try:
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            replace_file(path, content, mode=0o600 if path.suffix == ".key" or path.name == "password" else 0o644)
+            is_secret = path.suffix == ".key" or path.name == "password"
+            replace_file(path, content, mode=mode or (0o600 if is_secret else 0o644))
         except OSError as error:
             raise ConfigError(f"{path}: can't be written: {error.strerror or error}") from error
 

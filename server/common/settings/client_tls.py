@@ -39,6 +39,7 @@ class ClientTls:
         self._files = Reloader(
             (settings.cert, settings.key, settings.ca),
             partial(logger.error, "tls: the old files stay in use: %s [event=tls_refused]"),
+            patient=True,
         )
         # Each gets a Redis client whose handshake is complete, and the `user_names` of its certificate.
         self.certificate_watchers: list[Callable[[Any, list[bytes]], object]] = []

@@ -374,30 +374,14 @@ def _from_flags(flags: Mapping[str, Any], problems: list[str]) -> dict[str, tupl
 
 
 def _convert_text(setting: Setting, text: str, origin: str, problems: list[str]) -> Any:
-    if setting.path == "pinned_databases":
-        parts = [part.strip() for part in text.split(",")]
-        numbers = [int(part) if part.isdecimal() and len(part) < 10 else part for part in parts]
-        return _convert(setting.path, numbers, origin, problems)
-    if setting.path in (
-        "roles",
-        "http_hosts",
-        "resolvers",
-        "presets",
-        "pinned_buckets",
-        "etcd.endpoints",
-        "kafka.regions",
-    ):
-        return _convert(setting.path, [part.strip() for part in text.split(",")], origin, problems)
-    if setting.path in (
-        "dns.regions",
-        "dns.near",
-        "dns.weights",
-        "dns.servers",
-        "dns.places",
-    ):  # whose parts have commas
-        return _convert(setting.path, text.split(), origin, problems)
-    if setting.path not in _SINGULAR:
+    if typing.get_origin(_meta(setting.hint)[0]) is not tuple:
         return _convert(setting.path, text, origin, problems, strict=False)
+    if setting.path not in _SINGULAR:
+        # The items of the name server's lists contain commas.
+        parts = text.split() if setting.path.startswith("dns.") else [part.strip() for part in text.split(",")]
+        numeric = setting.path == "pinned_databases"
+        items = [int(part) if numeric and part.isdecimal() and len(part) < 10 else part for part in parts]
+        return _convert(setting.path, items, origin, problems)
     entries: list[msgspec.Struct] = []
     for item in filter(None, (part.strip() for part in text.split(","))):
         try:

@@ -31,11 +31,13 @@ def signature_of(paths: Iterable[Path]) -> Signature:
 class Reloader:
     """Loads files again when they have changed, until that succeeds. `report` hears once of each refused version.
 
-    Several files are replaced one after the other, so their failure is reported only if it repeats.
+    `patient`: only a failure that repeats is reported, because the files are replaced one after the other.
     """
 
-    def __init__(self, paths: Iterable[Path | None], report: Callable[[ConfigError], object]) -> None:
-        self._paths, self._report = [*filter(None, paths)], report
+    def __init__(
+        self, paths: Iterable[Path | None], report: Callable[[ConfigError], object], *, patient: bool = False
+    ) -> None:
+        self._paths, self._report, self._patient = [*filter(None, paths)], report, patient
         self._used = signature_of(self._paths)
         self._refused: Signature | None = None
         self._reported: Signature | None = None
@@ -47,7 +49,7 @@ class Reloader:
         try:
             loaded = load()
         except ConfigError as error:
-            if signature != self._reported and (signature == self._refused or len(self._paths) == 1):
+            if signature != self._reported and (signature == self._refused or not self._patient):
                 self._reported = signature
                 self._report(error)
             self._refused = signature

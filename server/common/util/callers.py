@@ -43,7 +43,6 @@ class Caller(NamedTuple):
 
 
 @lru_cache(maxsize=4096)  # each request of a connection asks for the same
-@lru_cache(maxsize=1024)  # every request of a connection asks
 def http_caller(address: str, user: bytes) -> bytes:
     """The text for a client of this node's HTTP port. Its name is "http"."""
     return b" %b http %b" % (address.encode(), user[:USER_BYTES_MAX])

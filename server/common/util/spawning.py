@@ -1,13 +1,10 @@
 """Starting a task in the nursery of another part of a node, which may be stopping."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVarTuple
 
 import trio
 
 __all__ = ["spawn"]
-
-Arguments = TypeVarTuple("Arguments")
 
 
 def spawn[*Arguments](

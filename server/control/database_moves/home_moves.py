@@ -10,6 +10,7 @@ from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.operations.resumption import INTENT_MS_MAX, Place, Resumption
 from everwrite.server.control.operations.runner import LongOperation, Runner
 from everwrite.server.requests.homes.moves import Move, name_of
+from everwrite.server.requests.rpc.rpc import call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.server.requests.homes.broadcast import Answers
@@ -99,15 +100,8 @@ class HomeMoves(Runner):
 
     async def _fetch(self) -> dict[str, Answers | None]:
         """Learn the moves that all nodes know. Returns the answers by region."""
-        answers: dict[str, Answers | None] = {}
-
-        async def fetch(region: str) -> None:
-            answers[region] = await self._sync.fetch(region)
-
-        async with trio.open_nursery() as nursery:
-            for region in sorted({self._homes.region, *self._homes.regions()}):
-                nursery.start_soon(fetch, region)
-        return answers
+        regions = {self._homes.region, *self._homes.regions()}
+        return (await call_peers(lambda region, _seconds: self._sync.fetch(region), everybody(regions))).answers
 
 
 def _silent(answers: dict[str, Answers | None], regions: Collection[str]) -> str:

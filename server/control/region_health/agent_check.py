@@ -5,6 +5,7 @@ stays until it is told otherwise, so that each line says everything.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -58,9 +59,7 @@ class CheckedNode(Protocol):
     def state(self) -> str: ...
     @property
     def ring(self) -> _RingHost: ...
-    def ready_reasons(self) -> list[str]:
-        """Why the node can't serve now; empty when it can."""
-        ...
+    def ready_reasons(self) -> list[str]: ...
 
 
 class AgentCheck:
@@ -111,13 +110,9 @@ class AgentCheck:
         await serve(self._serve, listeners)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
-        try:
-            with self._askers.hold(stream.socket), trio.move_on_after(ASKER_SECONDS):
-                async with stream:
-                    await stream.send_all(self.answer(trio.current_time()))
-                    await stream.send_eof()
-                    # It may have sent something (`agent-send`): unread, that would end the connection with an error.
-                    while await stream.receive_some(1024):
-                        pass
-        except trio.BrokenResourceError:
-            return  # gone before it had heard all
+        with self._askers.hold(stream.socket), trio.move_on_after(ASKER_SECONDS), suppress(trio.BrokenResourceError):
+            await stream.send_all(self.answer(trio.current_time()))
+            await stream.send_eof()
+            # It may have sent something (`agent-send`): unread, that would end the connection with an error.
+            while await stream.receive_some(1024):
+                pass

@@ -10,6 +10,7 @@ from typing import Final
 import trio
 
 from everwrite.server.common.settings.client_tls import ClientTls
+from everwrite.server.common.util.fair_shares import ConnectionLimit
 
 __all__ = ["ClientRefusals"]
 
@@ -28,7 +29,7 @@ class ClientRefusals:
     def __init__(self, region: str, tls: ClientTls | None) -> None:
         self._text = f"{region} is a witness, which stores no keys and serves no clients: connect to a data region"
         self._tls = tls
-        self._connections = 0
+        self._connections = ConnectionLimit("client connections", CONNECTIONS_MAX)
 
     async def redis(self, stream: trio.SocketStream) -> None:
         """Refuse each command, since clients ignore the errors of those that set up a connection."""
@@ -44,18 +45,16 @@ class ClientRefusals:
         context: ssl.SSLContext | None,
         refuse: Callable[[trio.abc.Stream], Awaitable[None]],
     ) -> None:
-        if self._connections >= CONNECTIONS_MAX:
-            return
-        self._connections += 1
         client = stream if context is None else trio.SSLStream(stream, context, server_side=True, https_compatible=True)
-        try:
-            with trio.move_on_after(CONNECTION_SECONDS), suppress(trio.BrokenResourceError):
-                await refuse(client)
-                # Closing with unread input would reset the connection, and lose the reply.
-                while await client.receive_some():
-                    pass
-        finally:
-            self._connections -= 1
+        with (
+            self._connections.hold(stream.socket),
+            trio.move_on_after(CONNECTION_SECONDS),
+            suppress(trio.BrokenResourceError),
+        ):
+            await refuse(client)
+            # Closing with unread input would reset the connection, and lose the reply.
+            while await client.receive_some():
+                pass
 
     async def _refuse_commands(self, client: trio.abc.Stream) -> None:
         error, unanswered = f"-ERR {self._text}\r\n".encode(), b""

@@ -23,18 +23,12 @@ UNRESOLVED: Final = " unresolved"  # takes the reads that have met a key with se
 class Host(Protocol):
     """What a node offers to the commands."""
 
-    @property
-    def config(self) -> NodeConfig: ...
-    @property
-    def frontend(self) -> Frontend: ...
-    @property
-    def store(self) -> Database: ...
-    @property
-    def access(self) -> Access: ...
-    @property
-    def journal(self) -> Journal: ...
-    @property
-    def policies(self) -> Policies: ...
+    config: NodeConfig
+    frontend: Frontend
+    store: Database
+    access: Access
+    journal: Journal
+    policies: Policies
 
     def status(self) -> Mapping[str, Any]: ...
     def wait_for_regions(

@@ -2,14 +2,13 @@
 
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import trio
-
 from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
-from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandError, shown, word
+from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, shown, word
 from everwrite.server.commands.resp.glob import matches
-from everwrite.server.commands.resp.resp import Error, encode
+from everwrite.server.commands.resp.resp import Error
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -204,13 +203,9 @@ class Parameters:
         if not settings:
             return OK
         client.limit_seconds = 0
-        trio.lowlevel.spawn_system_task(self._set_in_cluster, client.id, settings, undo)
-        return LATER
+        return self._host.access.later(client, partial(self._set_in_cluster, settings, undo))
 
-    async def _set_in_cluster(
-        self, client_id: int, settings: Mapping[str, str | None], undo: list[tuple[Parameter, str]]
-    ) -> None:
-        reply: object = OK
+    async def _set_in_cluster(self, settings: Mapping[str, str | None], undo: list[tuple[Parameter, str]]) -> object:
         changes = [(self.cluster[name], value) for name, value in settings.items()]
         try:
             for change in dict.fromkeys(each.change for each, _ in changes):
@@ -220,8 +215,8 @@ class Parameters:
             unchanged = all(each.parse(each.get()) == new for each, new in changes)
             if not (unchanged and isinstance(error, Unavailable | WriteTimeout)):
                 _restore(undo)
-                reply = _failed(next(iter(settings)).encode(), str(error)).reply
-        self._host.frontend.reply(client_id, encode(reply))
+                raise _failed(next(iter(settings)).encode(), str(error)) from None
+        return OK
 
 
 def _restore(undo: list[tuple[Parameter, str]]) -> None:

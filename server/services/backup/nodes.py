@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -24,7 +24,6 @@ from everwrite.server.services.backup.messages import (
 
 __all__ = ["Fetch", "Nodes"]
 
-T = TypeVar("T")
 
 # Sends an HTTP request (method, target, body), and returns the response's body or raises an `EverwriteError`.
 Fetch = Callable[[str, str, bytes | None], bytes]
@@ -66,7 +65,7 @@ class Nodes:
         piece: LogPiece | None = self._ask("GET", "log", node, request, optional)
         return piece
 
-    def _ask(self, method: str, path: str, node: str, request: Request, reply: type[T]) -> T:
+    def _ask[T](self, method: str, path: str, node: str, request: Request, reply: type[T]) -> T:
         query = urlencode({"node": node, **msgspec.structs.asdict(request)})
         return _decoded(msgspec.msgpack.decode, self.fetch(method, f"/v1/backup/{path}?{query}", None), reply)
 

@@ -7,7 +7,7 @@ import re
 import struct
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 import zstandard
@@ -35,7 +35,6 @@ __all__ = [
     "covering",
 ]
 
-T = TypeVar("T")
 
 MARKER: Final = "REPOSITORY"
 VERSION: Final = 1
@@ -298,7 +297,7 @@ class Repository:
         """Store a struct."""
         self.write(name, msgspec.msgpack.encode(record))
 
-    def read_record(self, name: str, kind: type[T]) -> T | None:
+    def read_record[T](self, name: str, kind: type[T]) -> T | None:
         """A stored struct, or None if it does not exist."""
         data = self.destination.get(name)
         try:

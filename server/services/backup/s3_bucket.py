@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from everwrite.errors import BackupError, ConfigError
 from everwrite.server.services.backup.s3_settings import s3_options
@@ -15,7 +15,6 @@ from everwrite.util.backoff import Backoff
 
 __all__ = ["S3Bucket"]
 
-T = TypeVar("T")
 
 # Below the expiry of a lock that was about to be renewed.
 RETRY_SECONDS: Final = 240.0
@@ -103,7 +102,7 @@ class S3Bucket:
         """See `Destination`."""
         self._stopped.set()
 
-    def _retried(self, name: str, request: Callable[[], T]) -> T:
+    def _retried[T](self, name: str, request: Callable[[], T]) -> T:
         started, retries = time.monotonic(), 0
         while True:
             try:

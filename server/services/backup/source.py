@@ -2,7 +2,6 @@
 
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import reduce
 from typing import TYPE_CHECKING, Final
@@ -65,6 +64,7 @@ CATCH_UP_SECONDS: Final = 10.0
 REQUEST_SECONDS: Final = 25.0
 
 _REQUEST: Final = msgspec.msgpack.Decoder(Request)
+_POSITION: Final = msgspec.msgpack.Decoder(Position)
 _POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
 _POLLED: Final = msgspec.msgpack.Decoder(dict[str, dict[int, int]])
 
@@ -105,10 +105,9 @@ class BackupSource:
                 await trio.sleep(SNAPSHOT_IDLE_SECONDS / 10)
                 for name, tables in list(self._snapshots.items()):
                     if tables.used_at + SNAPSHOT_IDLE_SECONDS < trio.current_time():
-                        self._close(name)
+                        del self._snapshots[name]
         finally:
-            for name in list(self._snapshots):
-                self._close(name)
+            self._snapshots.clear()
 
     def layout(self) -> Layout:
         """This node's region. Raises `BackupError` while it has no ring."""
@@ -133,15 +132,10 @@ class BackupSource:
 
     async def listing_coverage(self) -> Coverage:
         """Have the region's nodes catch up, and describe what its clients can then list. Raises `EverwriteError`."""
-        ring, positions = self._ring(), list[Position]()
-
-        async def synchronize(node: str) -> None:
-            with suppress(BackupError):  # a node that is down or behind serves no reads
-                positions.append(msgspec.msgpack.decode(await self.ask(node, Synchronize()), type=Position))
-
-        async with trio.open_nursery() as nursery:
-            for node in ring.data_nodes():
-                nursery.start_soon(synchronize, node)
+        ring, payload = self._ring(), msgspec.msgpack.encode(Synchronize())
+        request = rpc.Request(self._call, BACKUP, payload, _POSITION.decode, REQUEST_SECONDS)
+        # A node that is down or behind gives no answer, and serves no reads either.
+        positions = [*(await rpc.call_peers(request, rpc.everybody(ring.data_nodes()))).answers.values()]
         own = replace(self._coverage(), unfilled=False)
         filled = [each for each in positions if not each.coverage.unfilled]
         counted = filled if len({p for each in filled for p in each.partitions}) == ring.partitions else positions
@@ -163,7 +157,7 @@ class BackupSource:
             case OpenSnapshot(unfilled):
                 reply = await self._open(accepts_unfilled=unfilled)
             case CloseSnapshot(name):
-                self._close(name)
+                self._snapshots.pop(name, None)
             case ReadTable():
                 reply = await self._read_table(request)
             case ReadLog():
@@ -235,7 +229,7 @@ class BackupSource:
         snapshot, files = await trio.to_thread.run_sync(self._freeze, partitions)
         self._snapshots[snapshot.id] = _OpenTables(files, trio.current_time())
         if len(self._snapshots) > SNAPSHOTS_MAX:
-            self._close(min(self._snapshots, key=lambda name: self._snapshots[name].used_at))
+            del self._snapshots[min(self._snapshots, key=lambda name: self._snapshots[name].used_at)]
         still_held = sorted({*partitions} & {*self._partitions()})
         return replace(snapshot, partitions=still_held)
 
@@ -260,9 +254,6 @@ class BackupSource:
         finally:
             frozen.let_go()
         return snapshot, files
-
-    def _close(self, name: str) -> None:
-        self._snapshots.pop(name, None)
 
     async def _read_table(self, request: ReadTable) -> bytes:
         tables = self._snapshots.get(request.snapshot)

@@ -19,7 +19,7 @@ from everwrite.feed.events import Change
 from everwrite.feed.progress import in_snapshot, starting_shard, starts_with_snapshot, with_markers
 from everwrite.server.common.placement.residency import Rules, excluded
 from everwrite.server.replication.protocol.wire.request_kinds import FEED
-from everwrite.server.requests.rpc.rpc import Call, Outcome, Request
+from everwrite.server.requests.rpc.rpc import Call, Outcome, Request, call_peers, everybody
 from everwrite.server.services.feed.messages import Expired, Read, ShardPage
 from everwrite.server.services.feed.mirror_view import MirrorView
 from everwrite.server.services.feed.plan import Planner
@@ -198,19 +198,9 @@ class RegionFeed:
         raise Unavailable(f"the change feed cannot be read here: {reason} (required 1, alive 0)", required=1, alive=0)
 
     async def _read_all(self, requests: dict[str, Read], failures: dict[str, Expired | str]) -> list[ShardPage]:
-        pages: list[ShardPage] = []
-
-        async def read(node: str) -> None:
-            answer = await self._read(node, requests[node])
-            if isinstance(answer, ShardPage):
-                pages.append(answer)
-            else:
-                failures[node] = answer
-
-        async with trio.open_nursery() as nursery:
-            for node in requests:
-                nursery.start_soon(read, node)
-        return pages
+        replies = await call_peers(lambda node, _seconds: self._read(node, requests[node]), everybody(requests))
+        failures |= {node: each for node, each in replies.answers.items() if not isinstance(each, ShardPage)}
+        return [each for each in replies.answers.values() if isinstance(each, ShardPage)]
 
     async def _read(self, node: str, read: Read) -> ShardPage | Expired | str:
         """A node's answer, or why it has given none."""

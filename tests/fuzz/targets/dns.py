@@ -8,7 +8,6 @@ from dnslib import EDNS0, DNSRecord, EDNSOption
 from tests.server.common.dns.asking import HOSTS, asking
 from tests.server.common.dns.test_dns import COOKIE, NAME, SUBNETS, make_near_zone
 
-
 ZONE = make_near_zone()
 # The server ignores longer datagrams.
 QUERY_BYTES_MAX = 512

@@ -1,9 +1,12 @@
 """A witness's votes, its part in region health, and the changes that the planner refuses around it."""
 
 import random
+from contextlib import AsyncExitStack
 
 import msgspec
 import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
 
 from everwrite.api.database import open_database
 from everwrite.errors import ProtocolError
@@ -11,9 +14,10 @@ from everwrite.server.common.planning.changes import Change, Conditions
 from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_config import WITNESS_NODE, Council, Document, Letter, Roll, voter
+from everwrite.server.common.util import accepting
 from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
 from everwrite.server.control.witness.messages import Poll, PollReply, digest_of
-from everwrite.server.control.witness.refusals import _command_size
+from everwrite.server.control.witness.refusals import CONNECTIONS_MAX, ClientRefusals, _command_size
 from everwrite.server.control.witness.voter import Witness
 from everwrite.server.replication.protocol.wire.request_kinds import CONFIG, FETCH, HEALTH
 from everwrite.server.requests.homes.lease_grantor import HomeLeaseRequest
@@ -148,3 +152,19 @@ def test_commands_are_counted_only_when_they_are_complete():
     command = b"*2\r\n$3\r\nGET\r\n$3\r\na\r\n\r\n"
     assert {_command_size(command[:size]) for size in range(len(command))} == {0}
     assert (_command_size(command * 2), _command_size(b"PING\r\nPI")) == (len(command), 6)
+
+
+def test_the_idle_connections_of_one_host_do_not_fail_the_liveness_probe():
+    async def main():
+        [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        address = listener.socket.getsockname()
+        async with AsyncExitStack() as opened, trio.open_nursery() as nursery:
+            nursery.start_soon(accepting.serve, ClientRefusals("w", None).http, [listener])
+            for host in [*["127.0.0.2"] * CONNECTIONS_MAX, "127.0.0.1"]:
+                stream = await opened.enter_async_context(await trio.open_tcp_stream(*address, local_address=host))
+                await wait_all_tasks_blocked()
+            await stream.send_all(b"GET /livez HTTP/1.1\r\n\r\n")
+            assert (await stream.receive_some()).startswith(b"HTTP/1.1 200 OK")
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)

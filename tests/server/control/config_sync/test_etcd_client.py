@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import http.server
 import json
 import ssl
@@ -10,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -17,6 +19,7 @@ import trustme
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
 from everwrite.server.common.settings.config import Etcd as Settings
+from everwrite.server.control.config_sync import etcd_client
 from everwrite.server.control.config_sync.etcd_client import EtcdClient, check_etcd
 from everwrite.server.control.config_sync.etcd_view import EtcdView, put
 from tests.cluster.etcd import Etcd
@@ -303,6 +306,8 @@ def test_files_that_are_replaced_count_from_the_next_call_on(tmp_path: Path, cap
         await client.call("kv/range", {})
         assert f"{tmp_path / 'cert'}: can't be used for etcd" in caplog.text
         show("a-new-one-of-another-length")
+        with patch.object(etcd_client, "tls_context", side_effect=OSError(errno.EMFILE, "Too many open files")):
+            await client.call("kv/range", {})
         await client.call("kv/range", {})
         await client.close()
 
@@ -321,7 +326,7 @@ def test_files_that_are_replaced_count_from_the_next_call_on(tmp_path: Path, cap
         finally:
             server.shutdown()
             thread.join()
-    assert asked == ["old", "old", "old", "a-new-one-of-another-length"]
+    assert asked == ["old", "old", "old", "old", "a-new-one-of-another-length"]
 
 
 def test_files_that_cant_be_used_are_named(tmp_path: Path) -> None:

@@ -251,7 +251,8 @@ def test_a_file_has_all_settings(run: Any) -> None:
     settings = json.loads(run("get", "--output=json")[1])["settings"]
     Path("all.json").write_text(json.dumps(settings))
     assert run("set", "--file=all.json") == (0, "version 2, us-east leads in term 1\n")
-    for name, text in (("a.toml", "x"), ("a.json", "{"), ("b.toml", "x = 1"), ("b.json", "[]")):
+    too_deep = ("c.toml", "x = " + "[" * 100_000), ("c.json", "[" * 1_000_000)
+    for name, text in (("a.toml", "x"), ("a.json", "{"), ("b.toml", "x = 1"), ("b.json", "[]"), *too_deep):
         Path(name).write_text(text)
         status, output = run("set", f"--file={name}")
         assert (status, name in output) == (2, True)
