@@ -154,6 +154,7 @@ def check_import_resumes(node: Node, expected: dict[str, Any], source_folder: Pa
         assert target.mget(key, "imported") == [None, b"101"]
 
 
+@pytest.mark.sample(slow=2)
 @pytest.mark.slow
 @pytest.mark.xdist_group("cluster")
 def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Path) -> None:
@@ -191,6 +192,7 @@ def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Pat
         region.end()
 
 
+@pytest.mark.sample(slow=2)
 @pytest.mark.slow
 @since("0.2")
 @pytest.mark.xdist_group("cluster")
@@ -276,6 +278,7 @@ def test_tenures_and_seals_are_decoded(expected: dict[str, Any], tmp_path: Path)
     assert any(ledger.tenures and ledger.seals for ledger in ledgers)
 
 
+@pytest.mark.sample(slow=1)
 @pytest.mark.slow
 @since("0.3")
 @pytest.mark.xdist_group("cluster")

@@ -44,6 +44,7 @@ def cluster_and_cut(position, far, how):
     return cluster, Cut([node], others, how)
 
 
+@pytest.mark.sample(slow=2)
 @pytest.mark.parametrize(
     ("position", "far", "how"),
     [

@@ -148,6 +148,7 @@ def compare(searcher, model, random):
     assert [*scores.values()] == sorted(scores.values(), reverse=True)
 
 
+@pytest.mark.sample(slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(40, 4))
 def test_queries_agree_with_the_model(searcher, seed, tmp_path):

@@ -363,6 +363,7 @@ def test_a_pull_tears_a_transaction_without_the_lookahead(monkeypatch: pytest.Mo
         pull_with_transfer(1)
 
 
+@pytest.mark.sample(slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("partition", range(4))
 def test_a_sharded_region_shows_a_pulled_state_with_its_later_transaction(partition: int, monkeypatch) -> None:
@@ -462,6 +463,7 @@ def test_a_transaction_beyond_the_limits_of_one_step_is_reported_instead(limit: 
     assert (b.balances(), b.was_torn, b.partial(GRACE_SECONDS)) == ([-10, 10, 0, 0], True, ())
 
 
+@pytest.mark.sample(slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(100, 4))
 def test_transactions_that_append_to_contended_strings_are_shown_whole(seed: int, monkeypatch) -> None:

@@ -217,6 +217,7 @@ def connect(world: World, name: str, witness: Witness) -> None:
     link.region, link.store_id, link.is_up, link.ask = "w", witness._store_id, True, ask
 
 
+@pytest.mark.sample(slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("cut_after_seconds", range(0, 12, 2))
 @pytest.mark.parametrize("replaced_at", ["a0", "b0"])

@@ -176,6 +176,7 @@ def test_databases_that_one_command_uses_get_one_home():
     run("a1 b1 c1", main)
 
 
+@pytest.mark.sample(slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_there_are_never_two_homes_through_crashes_and_cuts(seed):

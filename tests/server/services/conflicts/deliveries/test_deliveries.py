@@ -48,6 +48,7 @@ def differences(directory, histories, count, meetings, policy):
     return found
 
 
+@pytest.mark.sample(slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize(("count", "meetings"), SCHEDULES.values(), ids=SCHEDULES)
@@ -57,6 +58,7 @@ def test_every_way_of_delivery_gives_the_same(tmp_path, count, meetings, policy)
     assert differences(tmp_path, histories, count, meetings, policy) == {}
 
 
+@pytest.mark.sample(slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "meetings"), SCHEDULES.values(), ids=SCHEDULES)
 def test_every_way_of_delivery_ends_large_keys_alike(tmp_path, count, meetings):
