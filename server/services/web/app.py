@@ -8,7 +8,6 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from starlette.applications import Starlette
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Match
@@ -32,7 +31,8 @@ def make_app(node: HttpNode) -> ASGIApp:
     app = Starlette(
         routes=ROUTES,
         exception_handlers={
-            HTTPException: _http_error,
+            404: _no_route,
+            405: _wrong_method,
             ApiError: _known_error,
             EverwriteError: _known_error,
             Exception: _unexpected_error,
@@ -47,18 +47,18 @@ def make_app(node: HttpNode) -> ASGIApp:
     return on_raw_path
 
 
-async def _http_error(request: Request, error: Exception) -> Response:
-    assert isinstance(error, HTTPException)
+async def _no_route(request: Request, _error: Exception) -> Response:
     path = request.scope["path"]
-    if error.status_code == 404 and "endpoint" not in request.scope:
-        hint = "; a slash in a key is written %2F" if path.startswith("/v1/keys/") else ""
-        error = HTTPException(404, f"there is nothing at {path[:200]}{hint}")
-    elif error.status_code == 405:
-        # Starlette names only the methods of the first route with this path.
-        same = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]
-        allowed = ", ".join(sorted({method for route in same for method in route.methods}))
-        error = HTTPException(405, f"{request.method} is not allowed at {path[:200]}", {"allow": allowed})
-    return response_of(response_to(error))
+    hint = "; a slash in a key is written %2F" if path.startswith("/v1/keys/") else ""
+    return error_response(404, "not_found", f"there is nothing at {path[:200]}{hint}")
+
+
+async def _wrong_method(request: Request, _error: Exception) -> Response:
+    # Starlette names only the methods of the first route with this path.
+    same = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]
+    allowed = ", ".join(sorted({method for route in same for method in route.methods}))
+    message = f"{request.method} is not allowed at {request.scope['path'][:200]}"
+    return error_response(405, "method_not_allowed", message, {"allow": allowed})
 
 
 async def _known_error(_request: Request, error: Exception) -> Response:

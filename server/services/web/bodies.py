@@ -6,11 +6,11 @@ from contextlib import aclosing
 from typing import Final
 
 import msgspec
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
 from everwrite.server.services.admin.info import RUN_ID
+from everwrite.server.services.web.error_responses import bad_request
 from everwrite.server.services.web.specs import decode_json
 from everwrite.server.services.web.transport.text import Reply, error_json
 
@@ -59,12 +59,12 @@ async def json_body[T](request: Request, kind: type[T], example: str) -> T:
 
 
 async def small_body(request: Request) -> bytes:
-    """The body of a request that says what shall be done. Raises HTTPException when it is over BODY_BYTES_MAX."""
+    """The body of a request that says what shall be done. Raises `ApiError` when it is over BODY_BYTES_MAX."""
     body = b""
     # Left to the collector, the generator would outlive the request that it reads.
     async with aclosing(request.stream()) as stream:
         async for piece in stream:
             body += piece
             if len(body) > BODY_BYTES_MAX:
-                raise HTTPException(400, f"the body has at most {BODY_BYTES_MAX} bytes")
+                raise bad_request(f"the body has at most {BODY_BYTES_MAX} bytes")
     return body

@@ -4,23 +4,13 @@ import math
 import re
 from typing import Final
 
-from starlette.exceptions import HTTPException
-
 from everwrite import errors
 from everwrite.server.requests.rpc.error_replies import ClockAhead, Overloaded, exception_of
 from everwrite.server.services.web.transport.text import Reply, error_reply
 
-__all__ = ["ApiError", "bad_request", "error_of", "response_to"]
+__all__ = ["ApiError", "bad_request", "error_of", "not_found", "response_to"]
 
 _NOT_APPLIED: Final = "not applied"
-_CODES: Final = {
-    400: "bad_request",
-    404: "not_found",
-    405: "method_not_allowed",
-    412: "precondition_failed",
-    413: "value_too_large",
-    414: "key_too_long",
-}
 # Exceptions whose message is all there is to say. The first that fits applies.
 _PLAIN: Final = (
     (errors.ConfigError | errors.ProtocolError, 400, "bad_request"),
@@ -68,6 +58,11 @@ def bad_request(message: str) -> ApiError:
     return ApiError(400, "bad_request", message)
 
 
+def not_found(message: str) -> ApiError:
+    """The error for something that does not exist."""
+    return ApiError(404, "not_found", message)
+
+
 def error_of(text: str) -> Exception:
     """The exception for the text of a command's error reply."""
     for start, status, code, message in _REPLIES:
@@ -89,10 +84,6 @@ def response_to(error: Exception) -> Reply:
     match error:
         case ApiError():
             return error.reply
-        case HTTPException():
-            reply = error_reply(error.status_code, _CODES.get(error.status_code, "error"), error.detail)
-            reply.headers.extend((name.lower().encode(), text.encode()) for name, text in (error.headers or {}).items())
-            return reply
         case errors.Behind():
             return error_reply(504, "behind", message, retry=True, outcome=_NOT_APPLIED, origin=f"{error.origin:016x}")
         case errors.Stale():

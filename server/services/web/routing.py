@@ -44,6 +44,11 @@ class _SegmentConvertor(Convertor[str]):
 register_url_convertor("segment", _SegmentConvertor())
 
 
+def caller_of(request: Request) -> tuple[bytes, str]:
+    """The user and the address of an authorized request, as the audit log names them."""
+    return request.scope.get(USER_KEY, b""), "{}:{}".format(*request.client or ("unknown", 0))
+
+
 class DeclaredRoute(Route):
     """One method of a route, with its right and its description."""
 

@@ -4,11 +4,12 @@ Only what clients ask of keys is: whoever looks after the node gets in.
 """
 
 import math
-from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from everwrite.server.requests.overload.admission_queue import Gate, turn_seconds
 from everwrite.server.requests.reactor.shedding import Shedding
@@ -21,16 +22,12 @@ _KEYS: Final = b"/v1/keys/"
 _WITHOUT_KEY: Final = (b"/v1/keys", b"/v1/batch")
 # Below the path of a key: what only operators ask.
 _WHY: Final = b"why"
-RETRY_AFTER_SECONDS: Final = "1"
-
-Message = MutableMapping[str, Any]
-App = Callable[[Message, Callable[[], Awaitable[Message]], Callable[[Message], Awaitable[None]]], Awaitable[None]]
 
 
-def shedding_low(app: App, shedding: Shedding, wait: Callable[[], Awaitable[float]] = turn_seconds) -> App:
+def shedding_low(app: ASGIApp, shedding: Shedding, wait: Callable[[], Awaitable[float]] = turn_seconds) -> ASGIApp:
     """An application that answers 503 in place of `app` where `shedding` refuses a key after a `wait`."""
 
-    async def shed(scope: Message, receive: Any, send: Any) -> None:
+    async def shed(scope: Scope, receive: Receive, send: Send) -> None:
         keys = _keys_of(scope.get("raw_path") or b"") if shedding.active else None
         if keys and shedding.refuses(keys[0], await wait()):
             text = "the node is overloaded, and the bucket has a low priority; nothing was done: try again later"
@@ -41,13 +38,13 @@ def shedding_low(app: App, shedding: Shedding, wait: Callable[[], Awaitable[floa
     return shed
 
 
-def admitted(app: App, gate: Gate, seconds: float = math.inf) -> App:
+def admitted(app: ASGIApp, gate: Gate, seconds: float = math.inf) -> ASGIApp:
     """An application that answers requests of keys once they have come through the gate, or 503 when they don't.
 
     `seconds`: how long they may wait there.
     """
 
-    async def enter(scope: Message, receive: Any, send: Any) -> None:
+    async def enter(scope: Scope, receive: Receive, send: Send) -> None:
         keys = _keys_of(scope.get("raw_path") or b"")
         if keys is None:
             await app(scope, receive, send)
@@ -79,4 +76,4 @@ def _keys_of(path: bytes) -> list[bytes] | None:
 
 
 def _refusal(text: str) -> Response:
-    return error_response(503, "overloaded", text, {"retry-after": RETRY_AFTER_SECONDS}, outcome="not applied")
+    return error_response(503, "overloaded", text, {"retry-after": "1"}, outcome="not applied")

@@ -4,10 +4,9 @@ from typing import Final
 
 import msgspec
 
-from everwrite.server.services.web.data import shapes
 from everwrite.server.services.web.data.operations import Call, Operations, Steps
 from everwrite.server.services.web.data.shapes import Body, Count, Members
-from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.error_responses import ApiError, not_found
 from everwrite.server.services.web.specs import raw
 
 OPERATIONS: Final = Operations()
@@ -53,4 +52,4 @@ def add_filtered(call: Call) -> Steps:
 def has_filtered(call: Call) -> Steps:
     """Test for a member of a Bloom filter: 204 if it may have been added, or 404."""
     if not (yield b"BF.EXISTS", call.key, call.name):
-        raise shapes.missing("member")
+        raise not_found("there is no such member")

@@ -5,6 +5,7 @@ from typing import Final
 from everwrite.server.services.web.data import shapes
 from everwrite.server.services.web.data.operations import Call, Operations, Steps
 from everwrite.server.services.web.data.shapes import Added, Field, Fields, Page
+from everwrite.server.services.web.error_responses import not_found
 
 OPERATIONS: Final = Operations()
 
@@ -27,7 +28,7 @@ def get_field(call: Call) -> Steps:
     """Read a field of a hash."""
     value = yield b"HGET", call.key, call.name
     if value is None:
-        raise shapes.missing("field")
+        raise not_found("there is no such field")
     return value
 
 

@@ -6,7 +6,7 @@ import msgspec
 
 from everwrite.server.services.web.data.operations import Call, Operations, Steps
 from everwrite.server.services.web.data.shapes import SOME, Body, Int64
-from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.error_responses import ApiError, not_found
 from everwrite.server.services.web.specs import Parameter, choice
 from everwrite.server.services.web.transport.text import JSON_TYPE, Reply
 from everwrite.types.json.client import SET_OPTIONS, json_path
@@ -64,6 +64,7 @@ _PATH: Final = Parameter(
     {"type": "string", "examples": ["$.name"]},
     _parse_path,
 )
+_NO_PARENT: Final = "the path's parent does not exist, or is no object; nothing was done"
 _CONDITION: Final = choice("condition", "Write only if the path is absent, or present.", ("absent", "present"))
 
 
@@ -72,16 +73,12 @@ def _path(call: Call) -> bytes:
     return path
 
 
-def _no_parent() -> ApiError:
-    return ApiError(404, "not_found", "the path's parent does not exist, or is no object; nothing was done")
-
-
 @OPERATIONS.add("GET /v1/keys/{key}/json", "JSON.GET {}", query=[_PATH], response=object)
 def get_document(call: Call) -> Steps:
     """Read a JSON document, or with `path` an array of the matches."""
     text = yield b"JSON.GET", call.key, call.query.get("path", b".")
     if text is None:
-        raise ApiError(404, "not_found", "there is no such key")
+        raise not_found("there is no such key")
     return Reply(200, [JSON_TYPE], text + b"\n")
 
 
@@ -92,7 +89,7 @@ def put_document(call: Call) -> Steps:
     if (yield b"JSON.SET", call.key, _path(call), call.body, *SET_OPTIONS[condition]) is not None:
         return
     if condition is None:
-        raise _no_parent()
+        raise not_found(_NO_PARENT)
     cause = "does not exist" if condition == "present" else "exists, or its parent does not"
     raise ApiError(412, "precondition_failed", f"the path {cause}; nothing was done")
 
@@ -101,7 +98,7 @@ def put_document(call: Call) -> Steps:
 def patch_document(call: Call) -> Steps:
     """Apply a JSON merge patch (RFC 7396) to a document, or at a path."""
     if (yield b"JSON.MERGE", call.key, _path(call), call.body) is None:
-        raise _no_parent()
+        raise not_found(_NO_PARENT)
 
 
 @OPERATIONS.add("DELETE /v1/keys/{key}/json", "JSON.DEL {}", query=[_PATH])

@@ -5,6 +5,7 @@ from typing import Final
 from everwrite.server.services.web.data import shapes
 from everwrite.server.services.web.data.operations import Call, Operations, Steps
 from everwrite.server.services.web.data.shapes import Added, Members, Page
+from everwrite.server.services.web.error_responses import not_found
 from everwrite.server.services.web.specs import Binary, binary, raw
 
 OPERATIONS: Final = Operations()
@@ -27,7 +28,7 @@ def add_members(call: Call) -> Steps:
 def has_member(call: Call) -> Steps:
     """Test for a member of a set: 204 or 404."""
     if not (yield b"SISMEMBER", call.key, call.name):
-        raise shapes.missing("member")
+        raise not_found("there is no such member")
 
 
 @OPERATIONS.add("PUT /v1/keys/{key}/set/{member}", "SADD {} member")

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 from everwrite.server.services.web.data import shapes
 from everwrite.server.services.web.data.operations import Call, Operations, Steps
 from everwrite.server.services.web.data.shapes import SOME, Added, Body, Page, Score
+from everwrite.server.services.web.error_responses import not_found
 from everwrite.server.services.web.specs import Binary, Parameter, binary, raw, switch
 
 OPERATIONS: Final = Operations()
@@ -68,7 +69,7 @@ def get_score(call: Call) -> Steps:
     """Get the score of a member of a sorted set."""
     score = yield b"ZSCORE", call.key, call.name
     if score is None:
-        raise shapes.missing("member")
+        raise not_found("there is no such member")
     return ScoredMember(binary(call.name), shapes.score_of(score))
 
 

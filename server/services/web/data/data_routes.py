@@ -8,7 +8,6 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -148,7 +147,7 @@ async def _read_body(budget: ByteBudget, request: Request, bytes_max: int) -> by
         with budget.hold("HTTP uploads were refused", request.client.host if request.client else "unknown") as upload:
             async for piece in stream:
                 if upload.size + len(piece) > bytes_max:
-                    raise HTTPException(413, f"this body has at most {bytes_max} bytes")
+                    raise ApiError(413, "value_too_large", f"this body has at most {bytes_max} bytes")
                 if not budget.grow(upload, len(piece)):
                     break
                 pieces.append(piece)

@@ -7,7 +7,6 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from everwrite.server.services.web.data.operations import Call
-from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.specs import LIMIT, LIMIT_DEFAULT, LIMIT_MAX, Binary, Parameter, binary, raw
 
 SOME: Final = msgspec.Meta(min_length=1, max_length=LIMIT_MAX)
@@ -106,8 +105,3 @@ def flat_words(body: Fields) -> list[bytes]:
 def fields_of(flat: list[bytes]) -> list[Field]:
     """The inverse of `flat_words`."""
     return [Field(binary(name), binary(value)) for name, value in zip(flat[::2], flat[1::2], strict=True)]
-
-
-def missing(what: str) -> ApiError:
-    """404."""
-    return ApiError(404, "not_found", f"there is no such {what}")

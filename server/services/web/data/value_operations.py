@@ -10,7 +10,7 @@ from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.errors import ReadTimeout, SiblingsError, WrongTypeError
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.services.web.data.operations import Call, Command, Operations, Steps, json_reply
-from everwrite.server.services.web.error_responses import ApiError, bad_request
+from everwrite.server.services.web.error_responses import ApiError, bad_request, not_found
 from everwrite.server.services.web.specs import Parameter, duration, switch
 from everwrite.server.services.web.transport.responses import etag_of
 from everwrite.server.services.web.transport.text import Reply
@@ -69,7 +69,7 @@ def get_value(call: Call) -> Steps:
                 return reply
         else:
             if value is None:
-                raise _no_key()
+                raise not_found("there is no such key")
             return value
     raise ReadTimeout("the key kept changing its type while it was read: try again", received=0, required=1)
 
@@ -216,7 +216,7 @@ def get_type(call: Call) -> Steps:
     """Get the type of a key."""
     kind = yield b"TYPE", call.key
     if kind == b"none":
-        raise _no_key()
+        raise not_found("there is no such key")
     return KeyType(kind.decode())
 
 
@@ -225,7 +225,7 @@ def get_ttl(call: Call) -> Steps:
     """Get the time to live of a key."""
     ttl_ms = yield b"PTTL", call.key
     if ttl_ms == -2:
-        raise _no_key()
+        raise not_found("there is no such key")
     return Ttl(None if ttl_ms < 0 else ttl_ms)
 
 
@@ -233,17 +233,13 @@ def get_ttl(call: Call) -> Steps:
 def put_ttl(call: Call) -> Steps:
     """Set the time to live of a key."""
     if not (yield b"PEXPIRE", call.key, b"%d" % call.body.ttl_ms):
-        raise _no_key()
+        raise not_found("there is no such key")
 
 
 @OPERATIONS.add("DELETE /v1/keys/{key}/ttl", "PERSIST {}")
 def delete_ttl(call: Call) -> Steps:
     """Remove the time to live of a key."""
     yield b"PERSIST", call.key
-
-
-def _no_key() -> ApiError:
-    return ApiError(404, "not_found", "there is no such key")
 
 
 def _precondition_failed() -> ApiError:

@@ -1,16 +1,15 @@
 """The routes that `everwrite backup` reads a region through. Except for the layout, replies are in msgpack."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
 from everwrite.server.commands.auth.rules import READ
 from everwrite.server.services.backup import messages
-from everwrite.server.services.web.bodies import error_response
-from everwrite.server.services.web.routing import USER_KEY, Query, Routes
+from everwrite.server.services.web.error_responses import ApiError, bad_request
+from everwrite.server.services.web.routing import Query, Routes, caller_of
 from everwrite.server.services.web.specs import Parameter, moment
 
 if TYPE_CHECKING:
@@ -24,15 +23,20 @@ NEEDED: Final = frozenset({b"dump", b"acl|getuser"})
 _COMPLETED: Final = (moment("at_ms", "The time of the backup's state, in Unix ms.", required=True),)
 
 
-def _relayed(kind: type[messages.Request]) -> dict[str, Any]:
-    names = ("node", *kind.__struct_fields__)
-    query = [Parameter(name, "Set by `everwrite backup`.") for name in names]
-    return {"query": query, "response": bytes, "media_type": MSGPACK}
+def _add_relay(route: str, kind: type[messages.Request], summary: str) -> None:
+    """Declare a route that passes its query, as a request of this `kind`, to the node that the query names."""
+
+    async def handler(node: HttpNode, request: Request) -> object:
+        return await _relay(node, request, kind)
+
+    handler.__doc__ = f"For backups: {summary}."
+    query = [Parameter(name, "Set by `everwrite backup`.") for name in ("node", *kind.__struct_fields__)]
+    ROUTES.add(route, query=query, response=bytes, media_type=MSGPACK)(handler)
 
 
 async def _relay(node: HttpNode, request: Request, kind: type[messages.Request]) -> Response:
     # The files hold every key and the password hashes, so the admin right alone is not enough.
-    name, client = request.scope[USER_KEY], "{}:{}".format(*request.client or ("unknown", 0))
+    name, client = caller_of(request)
     user = node.access.directory.users.get(name)
     if user is None or not any(
         each.all_databases
@@ -41,12 +45,12 @@ async def _relay(node: HttpNode, request: Request, kind: type[messages.Request])
         for each in user.selectors
     ):
         node.access.audit.denied(name, client, "http", "command", b"backup")
-        return error_response(403, "forbidden", "a backup needs the ACL rules +ew.admin +dump +acl|getuser %R~* alldbs")
+        raise ApiError(403, "forbidden", "a backup needs the ACL rules +ew.admin +dump +acl|getuser %R~* alldbs")
     query = dict(request.query_params)
     try:
         wanted = msgspec.convert(query, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise HTTPException(400, f"the query is invalid: {error}") from None
+        raise bad_request(f"the query is invalid: {error}") from None
     source = query.get("node", "")
     reply = await node.backups.ask(source, wanted)
     if isinstance(wanted, messages.ReadTable | messages.ReadLog):
@@ -61,34 +65,15 @@ async def layout(node: HttpNode) -> object:
     return node.backups.layout()
 
 
-@ROUTES.add("GET /v1/backup/position", **_relayed(messages.Synchronize))
-async def position(node: HttpNode, request: Request) -> object:
-    """For backups: wait until a node has all writes made so far, and get its log position."""
-    return await _relay(node, request, messages.Synchronize)
-
-
-@ROUTES.add("POST /v1/backup/snapshot", **_relayed(messages.OpenSnapshot))
-async def open_snapshot(node: HttpNode, request: Request) -> object:
-    """For backups: keep a node's table files readable."""
-    return await _relay(node, request, messages.OpenSnapshot)
-
-
-@ROUTES.add("DELETE /v1/backup/snapshot", **_relayed(messages.CloseSnapshot))
-async def close_snapshot(node: HttpNode, request: Request) -> object:
-    """For backups: release a snapshot."""
-    return await _relay(node, request, messages.CloseSnapshot)
-
-
-@ROUTES.add("GET /v1/backup/table", **_relayed(messages.ReadTable))
-async def table(node: HttpNode, request: Request) -> object:
-    """For backups: read from a table file of a snapshot."""
-    return await _relay(node, request, messages.ReadTable)
-
-
-@ROUTES.add("GET /v1/backup/log", **_relayed(messages.ReadLog))
-async def log(node: HttpNode, request: Request) -> object:
-    """For backups: read from a node's log."""
-    return await _relay(node, request, messages.ReadLog)
+_add_relay(
+    "GET /v1/backup/position",
+    messages.Synchronize,
+    "wait until a node has all writes made so far, and get its log position",
+)
+_add_relay("POST /v1/backup/snapshot", messages.OpenSnapshot, "keep a node's table files readable")
+_add_relay("DELETE /v1/backup/snapshot", messages.CloseSnapshot, "release a snapshot")
+_add_relay("GET /v1/backup/table", messages.ReadTable, "read from a table file of a snapshot")
+_add_relay("GET /v1/backup/log", messages.ReadLog, "read from a node's log")
 
 
 @ROUTES.add("POST /v1/backup/completed", query=_COMPLETED)

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.services.inspection.history.timeline import DAY_MS
 from everwrite.server.services.inspection.key_report import readable
 from everwrite.server.services.inspection.key_rules import key_rules
+from everwrite.server.services.web.error_responses import bad_request, not_found
 from everwrite.server.services.web.routing import AUTHORIZE_KEY, STATUS, USER_KEY, Query, Routes
 from everwrite.server.services.web.specs import DATABASE, Parameter, duration, moment, parse_key
 from everwrite.util.json_bytes import shown_bytes
@@ -52,7 +52,7 @@ async def history(node: HttpNode, query: Query) -> object:
     span_ms, region = 1000 * query.get("range", DAY_MS // 1000), query.get("region")
     found = await node.history.chart(span_ms, query.get("until_ms"), region)
     if region is not None and not found["series"] and region not in node.health.health.regions():
-        raise HTTPException(404, f"there is no region {region[:100]!r}")
+        raise not_found(f"there is no region {region[:100]!r}")
     return found
 
 
@@ -64,7 +64,7 @@ async def key_by_region(node: HttpNode, request: Request, query: Query) -> objec
     selected = node.frontend.key_map.ids[number]
     request.scope[AUTHORIZE_KEY](user, (b"EW.WHY", key), database=selected)
     if "cursor" in query and only is None:
-        raise HTTPException(400, "a cursor needs the region that has issued it")
+        raise bad_request("a cursor needs the region that has issued it")
     previews = readable(key, lambda command: policy.check(user, command, selected) is None)
     own = rules.of_key(number, key, node.planner.region)
     # A takeover gives a number another meaning in one region, and the user's rights are for its meaning here.
@@ -75,7 +75,7 @@ async def key_by_region(node: HttpNode, request: Request, query: Query) -> objec
         previews, only, query.get("cursor"), query.get("node", ""),
     )  # fmt: skip
     if not regions:
-        raise HTTPException(404, f"there is no region {str(only)[:100]!r}")
+        raise not_found(f"there is no region {str(only)[:100]!r}")
     if node.lab is not None and only is None:
         regions = [
             await _across_cut(node.lab, request, key, number, each) if each["error"] else each for each in regions

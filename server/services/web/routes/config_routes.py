@@ -3,9 +3,7 @@
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
 
 from everwrite.errors import VersionError
 from everwrite.server.common.settings.global_config import Document
@@ -13,8 +11,8 @@ from everwrite.server.common.settings.global_settings import Value, differences,
 from everwrite.server.common.settings.instance_settings import SECTION
 from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.control.config_sync.config_agent import Wish
-from everwrite.server.services.web.bodies import error_response, json_response
-from everwrite.server.services.web.routing import STATUS, USER_KEY, Routes
+from everwrite.server.services.web.error_responses import ApiError, bad_request
+from everwrite.server.services.web.routing import STATUS, Routes, caller_of
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
@@ -32,11 +30,11 @@ class ConfigChange(msgspec.Struct, forbid_unknown_fields=True):
     force: bool = False
 
     def wish(self) -> Wish:
-        """The request for the configuration's leader. Raises HTTPException or ConfigError."""
+        """The request for the configuration's leader. Raises ApiError or ConfigError."""
         if self.settings is not None and self.version is not None:
-            raise HTTPException(400, "settings and version are mutually exclusive: each is a complete configuration")
+            raise bad_request("settings and version are mutually exclusive: each is a complete configuration")
         if path := next((path for path in self.changes if path.startswith(SECTION)), None):
-            raise HTTPException(400, f"{path[:100]} is read-only: `everwrite database` changes it")
+            raise bad_request(f"{path[:100]} is read-only: `everwrite database` changes it")
         settings = None if self.settings is None else flat(self.settings)
         changes = {path: None if value is None else taken(path, value) for path, value in self.changes.items()}
         return Wish(changes, settings, self.version, "", self.expect, cautious=not self.force)
@@ -81,28 +79,27 @@ async def history(node: HttpNode) -> object:
 async def change(node: HttpNode, request: Request, body: ConfigChange) -> object:
     """Change the cluster-wide configuration."""
     before = node.configuration.document.settings
-    response = await _answer(node, body.wish())
-    user, client = request.scope.get(USER_KEY, b""), ":".join(map(str, request.client or ()))
-    after = node.configuration.document.settings if response.status_code == 200 else before
-    for path, old, new in differences(before, after):
+    shown = await _answer(node, body.wish())
+    for path, old, new in differences(before, node.configuration.document.settings):
         if is_residency(path):
-            node.access.audit.acted(user, client, f"RESIDENCY {path}={new or ''} (was {old or 'unset'})".encode())
-    return response
+            action = f"RESIDENCY {path}={new or ''} (was {old or 'unset'})"
+            node.access.audit.acted(*caller_of(request), action.encode())
+    return shown
 
 
 @ROUTES.add("POST /v1/config/lead", body=ConfigLeader, example='{"region": "apac"}')
 async def lead(node: HttpNode, body: ConfigLeader) -> object:
     """Make another region the configuration leader."""
     if not body.region:
-        raise HTTPException(400, "region is empty: it must name the new leader region")
+        raise bad_request("region is empty: it must name the new leader region")
     return await _answer(node, Wish(leader=body.region, forced=body.force))
 
 
-async def _answer(node: HttpNode, wish: Wish) -> Response:
+async def _answer(node: HttpNode, wish: Wish) -> object:
     try:
-        return json_response(_with_voters(await node.configuration.change(wish)))
+        return _with_voters(await node.configuration.change(wish))
     except VersionError as error:
-        return error_response(409, "other_version", str(error), version=node.configuration.document.version)
+        raise ApiError(409, "other_version", str(error), version=node.configuration.document.version) from None
 
 
 def _with_voters(document: Document) -> dict[str, Any]:

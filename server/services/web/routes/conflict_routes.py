@@ -17,7 +17,7 @@ from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.services.conflicts.restoring import restore
 from everwrite.server.services.web.data.execution import decoded
-from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.error_responses import ApiError, not_found
 from everwrite.server.services.web.routing import AUTHORIZE_KEY, STATUS, USER_KEY, Query, Routes
 from everwrite.server.services.web.specs import LIMIT, Parameter, choice, moment
 from everwrite.types.table import types_with
@@ -63,7 +63,7 @@ def _shown(node: HttpNode, conflict: Conflict, *, whole: bool = False) -> dict[s
 
 def _requested(node: HttpNode, request: Request) -> Conflict:
     if (found := node.journal.get(request.path_params["id"])) is None:
-        raise ApiError(404, "not_found", "no conflict with this id is in the journal of this node")
+        raise not_found("no conflict with this id is in the journal of this node")
     return found
 
 

@@ -5,10 +5,10 @@ from importlib import resources
 from pathlib import PurePath
 from typing import Final
 
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from everwrite.server.services.web.error_responses import not_found
 from everwrite.server.services.web.routing import STATUS, Routes
 
 ROUTES = Routes()
@@ -49,5 +49,5 @@ def _files() -> dict[str, bytes]:
 def _response(name: str) -> Response:
     content = _files().get(name)
     if content is None:
-        raise HTTPException(404, f"the dashboard has no file {name[:100]!r}")
+        raise not_found(f"the dashboard has no file {name[:100]!r}")
     return Response(content, headers=_HEADERS, media_type=_MEDIA_TYPES[PurePath(name).suffix])

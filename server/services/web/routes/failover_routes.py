@@ -3,10 +3,9 @@
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
-from starlette.exceptions import HTTPException
 
 from everwrite.server.control.region_health.plan import Action
-from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.error_responses import ApiError, bad_request
 from everwrite.server.services.web.routing import Routes
 
 if TYPE_CHECKING:
@@ -42,7 +41,7 @@ async def fail(node: HttpNode, body: RegionFailure) -> object:
     """Declare a region failed."""
     refusal = node.failing.fail(body.region, by=body.by, reason=body.reason, force=body.force)
     if refusal is not None:
-        return error_response(409, "region_refused", refusal)
+        raise ApiError(409, "region_refused", refusal)
     return node.regions.shown()
 
 
@@ -57,7 +56,7 @@ async def restore(node: HttpNode, body: RegionRestore) -> object:
 async def plan(node: HttpNode, body: RegionPlan) -> object:
     """Preview a drain, failure or restore."""
     if (body.action is Action.DRAIN) != (body.to is not None):
-        raise HTTPException(400, "to names the target region: it is required for drain, and invalid otherwise")
+        raise bad_request("to names the target region: it is required for drain, and invalid otherwise")
     return node.failing.plan(body.action, body.region, body.to)
 
 

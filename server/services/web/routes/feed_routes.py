@@ -14,7 +14,7 @@ from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import Selection, SnapshotMode, snapshot_mode
 from everwrite.feed.events import as_document
 from everwrite.server.services.feed.subscriptions import Subscription
-from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.routing import CREDENTIAL_KEY, USER_KEY, Query, Routes
 from everwrite.server.services.web.specs import DATABASE, Parameter, choice, switch
 from everwrite.server.services.web.transport.exchange import GONE_KEY
@@ -79,7 +79,7 @@ async def changes(node: HttpNode, request: Request, query: Query) -> object:
     try:
         first = await subscriptions.fetch(subscription, cursor, 0.0)
     except tuple(_ERRORS) as error:
-        return error_response(*_ERRORS[type(error)], str(error))
+        raise ApiError(*_ERRORS[type(error)], str(error)) from None
 
     def has_ended() -> bool:
         return node.state == "draining" or selection.database not in node.frontend.databases

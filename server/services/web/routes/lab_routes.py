@@ -3,12 +3,11 @@
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
 
 from everwrite.errors import EverwriteError
-from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.bodies import json_body
+from everwrite.server.services.web.error_responses import ApiError, not_found
 from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
@@ -45,13 +44,13 @@ async def control(node: HttpNode, request: Request) -> object:
     """In a lab, cut or heal links, kill or start nodes, or switch the demo load."""
     lab = node.lab
     if lab is None:
-        raise HTTPException(404, "this node was not started by `everwrite lab`")
+        raise not_found("this node was not started by `everwrite lab`")
     body = await json_body(request, LabCommand, '{"command": "cut", "arguments": ["us-east", "apac"]}')
     return await _run(lab, body.command, body.arguments)
 
 
-async def _run(lab: LabHost, command: str, arguments: list[str]) -> Response:
+async def _run(lab: LabHost, command: str, arguments: list[str]) -> object:
     try:
-        return json_response({"active": True, **await lab.run(command, arguments)})
+        return {"active": True, **await lab.run(command, arguments)}
     except EverwriteError as error:
-        return error_response(409, "lab_refused", str(error))
+        raise ApiError(409, "lab_refused", str(error)) from None

@@ -3,9 +3,9 @@
 from typing import TYPE_CHECKING
 
 import msgspec
-from starlette.exceptions import HTTPException
 
 from everwrite.server.control.operations.runner import LongOperation
+from everwrite.server.services.web.error_responses import not_found
 from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
@@ -37,6 +37,6 @@ async def show(node: HttpNode) -> object:
 async def cancel(node: HttpNode, body: Cancellation) -> object:
     """Cancel an operation that has not taken an irreversible step."""
     if (operation := await node.inspector.cancel(body.id)) is None:
-        raise HTTPException(404, f"no operation {body.id[:100]!r} is running: see `everwrite operations`")
+        raise not_found(f"no operation {body.id[:100]!r} is running: see `everwrite operations`")
     node.history.note_cancelled(operation.id)
     return operation

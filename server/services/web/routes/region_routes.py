@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
-from everwrite.server.services.web.bodies import error_response, task_response
+from everwrite.server.services.web.bodies import task_response
+from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ async def expel(node: HttpNode, body: Expulsion) -> object:
     """Expel a region that is permanently gone."""
     refusal = node.regions.expel(body.region, force=body.force, dry_run=body.dry_run)
     if refusal is not None:
-        return error_response(409, "region_refused", refusal)
+        raise ApiError(409, "region_refused", refusal)
     return node.regions.shown()
 
 
@@ -86,7 +87,7 @@ async def set_share(node: HttpNode, body: Share) -> object:
     """Set this node's weight for load balancers."""
     if not node.health.set_share(body.share):
         message = "the node has no agent_check, from which load balancers would read its weight: nothing was changed"
-        return error_response(409, "no_agent_check", message)
+        raise ApiError(409, "no_agent_check", message)
     return {"share": node.health.share}
 
 

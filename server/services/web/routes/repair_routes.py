@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from everwrite.server.services.web.bodies import error_response, task_response
+from everwrite.server.services.web.bodies import task_response
+from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
@@ -31,5 +32,5 @@ async def start(node: HttpNode, body: RepairOptions) -> object:
     """Compare and repair the replicas of this node's keys."""
     if not node.repairs.start(dry_run=body.dry_run, thorough=body.thorough):
         message = "a repair is already running: GET /v1/repair shows its progress"
-        return error_response(409, "repair_running", message)
+        raise ApiError(409, "repair_running", message)
     return task_response(node.repairs.status())

@@ -6,7 +6,7 @@ import trio
 
 from everwrite.server.common.settings.global_config import WITNESS_NODE
 from everwrite.server.services.inspection.upgrade_status import UpgradeStatus
-from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.routing import STATUS, Routes
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ async def finalize(node: HttpNode) -> object:
     """Finalize an upgrade, after which no node can return to the previous release."""
     status = await node.inspector.upgrade()
     if status.obstacles:
-        return error_response(409, "upgrade_refused", f"nothing was changed: {'; '.join(status.obstacles)}")
+        raise ApiError(409, "upgrade_refused", f"nothing was changed: {'; '.join(status.obstacles)}")
     if status.finalized:
         return status
     node.finalize_upgrade()
@@ -41,7 +41,7 @@ async def finalize(node: HttpNode) -> object:
             f"the cluster is finalized at version {status.release}, but {', '.join(missing)} did not confirm it. "
             "A node adopts the version when it reconnects: see `everwrite status`"
         )
-        return error_response(503, "unavailable", message)
+        raise ApiError(503, "unavailable", message)
     return status
 
 
