@@ -5,6 +5,7 @@ The methods of the clients and of pipelines are made from these functions, so th
 
 import enum
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
@@ -407,7 +408,4 @@ def scan_page(cursor: int, match: bytes, count: int, **options: Unpack[Options])
 
 def escape_pattern(prefix: bytes) -> bytes:
     """A pattern that matches what begins with `prefix`."""
-    return (
-        b"".join(b"\\" + prefix[i : i + 1] if prefix[i] in b"*?[]\\" else prefix[i : i + 1] for i in range(len(prefix)))
-        + b"*"
-    )
+    return re.sub(rb"[*?[\]\\]", rb"\\\g<0>", prefix) + b"*"

@@ -4,34 +4,28 @@ import os
 import threading
 import weakref
 from contextlib import suppress
-from typing import Any, Protocol, Self
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from everwrite.client.pool import Pool
 
 __all__ = ["PerProcess", "disown"]
 
-
-class Pool(Protocol):
-    """A client's connections and routing state."""
-
-    def forked(self) -> Self:
-        """In a child: give up the inherited connections and return a new pool. Must take no locks."""
-        ...
-
-
-_holders: weakref.WeakSet[PerProcess[Any]] = weakref.WeakSet()
+_holders: weakref.WeakSet[PerProcess] = weakref.WeakSet()
 # Kept alive: finalizing an inherited stream could touch the event loop that is shared with the parent.
 _inherited: list[Pool] = []
 _locks: dict[int, threading.Lock] = {}
 
 
-class PerProcess[P: Pool]:
+class PerProcess:
     """Holds a pool, and replaces it in every child process."""
 
-    def __init__(self, pool: P) -> None:
+    def __init__(self, pool: Pool) -> None:
         self._pool = pool
         self._pid = os.getpid()
         _holders.add(self)
 
-    def get(self) -> P:
+    def get(self) -> Pool:
         """The pool of the calling process."""
         # Checked on every call, because servers written in C, such as uWSGI, fork without running Python's hooks.
         pid = os.getpid()

@@ -45,8 +45,7 @@ class Recorder(Operations[Recorded]):
     def __len__(self) -> int:
         return len(self.commands)
 
-    def record(self, command: Command[T]) -> Later[T]:
-        """Add a command."""
+    def _call(self, command: Command[T]) -> Later[T]:
         if command.options:
             raise TypeError("timeout and consistency apply to the whole pipeline: pass them to run()")
         later: Later[T] = Later()
@@ -59,9 +58,6 @@ class Recorder(Operations[Recorded]):
         taken = self.commands, self.results
         self.commands, self.results = [], []
         return taken
-
-    def _call(self, command: Command[T]) -> Later[T]:
-        return self.record(command)
 
 
 def checked(results: list[Any]) -> list[Any]:

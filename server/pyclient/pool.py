@@ -36,15 +36,10 @@ __all__ = ["RECEIVE_BYTES", "Connection", "Idle", "Pool", "Transport"]
 RECEIVE_BYTES = 1 << 16
 
 
-class HasWire(Protocol):
-    """What `Idle` needs of a connection."""
-
-    @property
-    def wire(self) -> Wire: ...
-
-
-class Connection(HasWire, Protocol):
+class Connection(Protocol):
     """A socket and its side of the protocol."""
+
+    wire: Wire
 
     def fileno(self) -> int:
         """The socket's descriptor; -1 once it is closed."""
@@ -81,7 +76,7 @@ class Transport(Protocol):
         """Sleep. It may end early once `closed` is set."""
 
 
-class Idle[C: HasWire]:
+class Idle:
     """Idle connections, the most recently used last.
 
     Idle and used connections together are at most `limit`, plus `limit` for each leader: otherwise requests for
@@ -91,12 +86,12 @@ class Idle[C: HasWire]:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
-        self._idle: list[C] = []
+        self._idle: list[Connection] = []
 
     def __len__(self) -> int:
         return len(self._idle)
 
-    def take(self, address: Address, level: str | None, token: bytes | None = None) -> C | None:
+    def take(self, address: Address, level: str | None, token: bytes | None = None) -> Connection | None:
         """One to use: to this address, best at this level and of this session already; the one that was used last."""
         best: int | None = None
         for at, connection in enumerate(self._idle):
@@ -107,27 +102,29 @@ class Idle[C: HasWire]:
         self.used += 1
         return self._idle.pop(best)
 
-    def start(self, leaders: int = 0) -> list[C]:
+    def start(self, leaders: int = 0) -> list[Connection]:
         """Count one that is about to be opened, with so many known `leaders`; returns those to close for it."""
         self.used += 1
-        return self._trim(self.limit * (1 + leaders))
+        excess = max(0, len(self._idle) + self.used - self.limit * (1 + leaders))
+        gone, self._idle = self._idle[:excess], self._idle[excess:]
+        return gone
 
     def end(self) -> None:
         """Count one that was taken or opened, and is closed."""
         self.used -= 1
 
-    def give(self, connection: C) -> None:
+    def give(self, connection: Connection) -> None:
         """Keep one that was taken or opened."""
         self.used -= 1
         self._idle.append(connection)
 
-    def forget(self, address: Address) -> list[C]:
+    def forget(self, address: Address) -> list[Connection]:
         """Take out all to this address; the caller closes them."""
         gone = [each for each in self._idle if each.wire.address == address]
         self._idle = [each for each in self._idle if each.wire.address != address]
         return gone
 
-    def drain(self) -> list[C]:
+    def drain(self) -> list[Connection]:
         """Take out all; the caller closes them."""
         gone, self._idle = self._idle, []
         return gone
@@ -144,11 +141,6 @@ class Idle[C: HasWire]:
             "retries": requests.retries,
         }
 
-    def _trim(self, limit: int) -> list[C]:
-        excess = max(0, len(self._idle) + self.used - limit)
-        gone, self._idle = self._idle[:excess], self._idle[excess:]
-        return gone
-
 
 def _is_stale(connection: Connection) -> bool:
     """Whether an idle connection is readable, which usually means that the node closed it."""
@@ -164,13 +156,13 @@ class Pool:
         self._settings = settings
         self._transport = transport(settings.connections_max, settings.tls.context if settings.tls else None)
         self._requests = settings.requests(self._transport.now)
-        self._idle: Idle[Connection] = Idle(settings.connections_max)
+        self._idle: Idle = Idle(settings.connections_max)
         self._lock = threading.Lock()  # never held across an await
         self._closed = threading.Event()
         self._open: weakref.WeakSet[Connection] = weakref.WeakSet()  # idle or in use
 
     def forked(self) -> Pool:
-        """In a child: give up the inherited connections, and with them their request ids. Returns the new pool."""
+        """In a child: give up the inherited connections, and their request ids. Takes no lock. Returns the new pool."""
         for connection in list(self._open):
             disown(connection.fileno())
         pool = Pool(self._settings, type(self._transport))

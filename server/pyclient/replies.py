@@ -49,24 +49,19 @@ class Remedy(enum.Enum):
     ONCE_MORE = "one other node, sparingly"  # this one is well, and has waited for other regions, as others would
 
 
-_NUMBERS: Final = re.compile(r"\((?:required (\d+), alive (\d+)|received (\d+), required (\d+))\)")
+_RECEIVED: Final = r"\(received (?P<received>\d+), required (?P<required>\d+)\)"
 _AGES: Final = re.compile(r"(\S+) (?:never|(\d+) ms)")
 _LACK: Final = re.compile(r"\(origin ([0-9a-f]+), wanted (\d+), held (\d+)\)")
 
 
-def _unavailable(text: str) -> EverwriteError:
-    required, alive, _, _ = _numbers(text)
-    return Unavailable(text, required=required, alive=alive)
+def _counting(kind: Callable[..., EverwriteError], pattern: str) -> Callable[[str], EverwriteError]:
+    """Makes errors of a `kind` whose attributes are the named numbers of `pattern`, if the text has it."""
 
+    def make(text: str) -> EverwriteError:
+        numbers = found.groupdict() if (found := re.search(pattern, text)) else {}
+        return kind(text, **{name: int(number) for name, number in numbers.items()})
 
-def _write_timeout(text: str) -> EverwriteError:
-    _, _, received, required = _numbers(text)
-    return WriteTimeout(text, received=received, required=required)
-
-
-def _read_timeout(text: str) -> EverwriteError:
-    _, _, received, required = _numbers(text)
-    return ReadTimeout(text, received=received, required=required)
+    return make
 
 
 def _behind(text: str) -> EverwriteError:
@@ -79,16 +74,13 @@ def _stale(text: str) -> EverwriteError:
     return Stale(text, ages=ages)
 
 
-def _numbers(text: str) -> tuple[int, int, int, int]:
-    found = _NUMBERS.search(text)
-    required, alive, received, required_again = (int(each or 0) for each in found.groups()) if found else (0, 0, 0, 0)
-    return required, alive, received, required_again
-
-
 def _server_error(text: str) -> EverwriteError:
     return ServerError(text, code=text.partition(" ")[0])
 
 
+_unavailable: Final = _counting(Unavailable, r"\(required (?P<required>\d+), alive (?P<alive>\d+)\)")
+_read_timeout: Final = _counting(ReadTimeout, _RECEIVED)
+_write_timeout: Final = _counting(WriteTimeout, _RECEIVED)
 _NO: Final = Outcome.NOT_APPLIED
 _MAYBE: Final = Outcome.UNKNOWN
 

@@ -50,7 +50,7 @@ class Cluster:
         self.replies: dict[tuple[Address, bytes], Any] = {}
         router = Router({"": [A]}, "", random.Random(0), learns=True)
         self.requests = Requests(router, Identity("test", None, None), lambda: self.now, connect_seconds=1.0)
-        self._idle: Idle[Connection] = Idle(connections)
+        self._idle = Idle(connections)
 
     def ask(self, *wanted: Command[Any], level: str | None = None) -> list[Any]:
         steps = self.requests.exchange(wanted, level, self.now + 5.0)

@@ -7,6 +7,7 @@ import click
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.errors import CorruptionError
+from everwrite.server.tools.cmdline.cli import EXIT_DAMAGED
 from everwrite.server.tools.cmdline.data.backup_support import (
     Reporter,
     backup_option,
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
     from everwrite.server.services.backup.repository import Entry
 
 __all__ = ["backups"]
-
-EXIT_DAMAGED = 5
 
 
 @click.group()
