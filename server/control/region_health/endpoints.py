@@ -6,8 +6,9 @@ from typing import Final, NamedTuple
 
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.common.util.addresses import ANY_HOST, split_address
-from everwrite.server.control.region_health.listeners import Listeners, listeners_of
+from everwrite.server.control.region_health.listeners import Listeners
 from everwrite.server.replication.protocol.ring.ring_setup import own_address
+from everwrite.util.host_port import join_host_port
 
 __all__ = ["ClientEndpoint", "RoundTrips", "client_address", "own_listeners", "place_lines"]
 
@@ -53,15 +54,22 @@ def client_address(config: NodeConfig, port: int | None) -> str:
         if not near:
             return ""
         host = split_address(near)[0]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return join_host_port(host, port)
 
 
 def own_listeners(config: NodeConfig, ports: Mapping[str, int]) -> Listeners:
     """What a node with these ports tells others of where it takes clients."""
-    cluster = (config.redis_cluster_address or f":{ports['cluster']}") if "cluster" in ports else ""
-    sentinel = (config.sentinel_address or f":{ports['sentinel']}") if "sentinel" in ports else ""
-    return listeners_of(
-        config.host, ports, config.agent_check, client_address(config, ports["redis"]), cluster, sentinel
+
+    def listener(host: str, port: int) -> str:
+        return join_host_port("" if host in ANY_HOST else host, port)
+
+    return Listeners(
+        listener(config.host, ports["redis"]),
+        listener(config.host, ports["http"]),
+        listener(*split_address(config.agent_check)) if config.agent_check else "",
+        client_address(config, ports["redis"]),
+        (config.redis_cluster_address or f":{ports['cluster']}") if "cluster" in ports else "",
+        (config.sentinel_address or f":{ports['sentinel']}") if "sentinel" in ports else "",
     )
 
 

@@ -6,14 +6,11 @@ doesn't count, for it may be from a process that still runs where the node was b
 it is.
 """
 
-from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
-from everwrite.server.common.util.addresses import ANY_HOST
-
-__all__ = ["AddressBook", "Listeners", "Question", "Roster", "listeners_of"]
+__all__ = ["AddressBook", "Listeners", "Question", "Roster"]
 
 # Far more than a cluster has; others must not be able to fill the memory with names.
 NODES_MAX: Final = 10_000
@@ -59,23 +56,6 @@ class Question(msgspec.Struct, array_like=True, frozen=True):
     known: bytes = b""
     troubled: bool = False
     suspects: tuple[str, ...] = ()
-
-
-def listeners_of(
-    host: str, ports: Mapping[str, int], agent_check: str, clients: str = "", cluster: str = "", sentinel: str = ""
-) -> Listeners:
-    """Those of a node that listens on `host`, with these `ports` by name, and with this setting `agent_check`."""
-    place = "" if host in ANY_HOST else f"[{host}]" if ":" in host else host
-    agent_host, _, agent_port = agent_check.rpartition(":")
-    agent_place = "" if agent_host.strip("[]") in ANY_HOST else agent_host
-    return Listeners(
-        f"{place}:{ports['redis']}",
-        f"{place}:{ports['http']}",
-        f"{agent_place}:{agent_port}" if agent_check else "",
-        clients,
-        cluster,
-        sentinel,
-    )
 
 
 def _shown(listeners: Listeners) -> dict[str, str]:

@@ -31,7 +31,6 @@ from everwrite.server.requests.rpc.rpc import Outcome
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.control.rings.ring_host import LocalComparing
 
 __all__ = ["Convergence"]
 
@@ -58,6 +57,7 @@ class Convergence:
 
     `regions` gives the nodes that can be asked by region, this one's neighbours among them; `positions` how far a
     region has come, None when too few answer. `stores`: this node holds keys. `drift_ms`: how far clocks may be apart.
+    `compare(after)` starts this node's anti-entropy unless it is running, and `compared` is `Repairs.result`.
     """
 
     def __init__(
@@ -68,7 +68,8 @@ class Convergence:
         node: str,
         regions: Callable[[], Mapping[str, Sequence[str]]],
         positions: Callable[[str], Awaitable[dict[int, int] | None]],
-        comparing: LocalComparing,
+        compare: Callable[[Mapping[int, int]], bool],
+        compared: Callable[[], tuple[Mapping[str, frozenset[int]], int] | None],
         call: Callable[[str, int, bytes, float], Awaitable[Outcome]],
         rings: Callable[[], Mapping[str, Ring]],
         stores: Callable[[], bool],
@@ -84,7 +85,7 @@ class Convergence:
         self._region, self._node = region, node
         self._regions = regions
         self._positions = positions
-        self._comparing = comparing
+        self._begin_comparison, self._comparison_result = compare, compared
         self._call = call
         self._rings = rings
         self._stores = stores
@@ -216,11 +217,11 @@ class Convergence:
         cut = msgspec.msgpack.decode(payload, type=dict[int, int])
         with trio.move_on_after(min(CUT_SECONDS, seconds / 2)) as waiting:
             # Nobody tells of the one, and the other happens in the replication machine.
-            while not covers(self._store.applied, cut) or not self._comparing.begin(cut):  # noqa: ASYNC110
+            while not covers(self._store.applied, cut) or not self._begin_comparison(cut):  # noqa: ASYNC110
                 await trio.sleep(POLL_SECONDS)
         if waiting.cancelled_caught:
             raise Unavailable("it lags behind other nodes, or is busy with another comparison", required=1, alive=0)
-        while (result := self._comparing.result()) is None:  # noqa: ASYNC110
+        while (result := self._comparison_result()) is None:  # noqa: ASYNC110
             await trio.sleep(POLL_SECONDS)
         compared, keys = result
         return msgspec.msgpack.encode(_Part({name: sorted(done) for name, done in compared.items()}, keys))

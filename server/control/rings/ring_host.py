@@ -23,7 +23,7 @@ from everwrite.server.replication.replicator.network.transport import Transport
 from everwrite.server.replication.replicator.replication import Replicator
 from everwrite.server.requests.homes.homes import Homes
 
-__all__ = ["LocalComparing", "LocalRegions", "LocalRing"]
+__all__ = ["LocalRegions", "LocalRing"]
 
 
 class LocalRing:
@@ -96,18 +96,6 @@ class LocalRing:
     def forget(self, request: driver.Request) -> None:
         """Nobody waits for a change any more."""
         self._replicator.membership.forget(request)
-
-
-class LocalComparing:
-    """A node's own comparisons with others: `Repairs`, a caller of the replicator's scheduler.
-
-    `begin(after)` compares with the nodes that have reached a vector; it returns False while that is under way already.
-    For `result`, see `Repairs.result`.
-    """
-
-    def __init__(self, replicator: Replicator, transport: Transport) -> None:
-        self.begin = transport.prove
-        self.result = replicator.filling.proofs.result
 
 
 class LocalRegions:

@@ -30,7 +30,7 @@ from everwrite.server.control.operations.registry import Operations
 from everwrite.server.control.region_health.drains import Drains
 from everwrite.server.control.residency.agent import ResidencyAgent
 from everwrite.server.control.rings.convergence import Convergence
-from everwrite.server.control.rings.ring_host import LocalComparing, LocalRegions
+from everwrite.server.control.rings.ring_host import LocalRegions
 from everwrite.server.control.rings.ring_keeper import RingKeeper
 from everwrite.server.replication.protocol.wire.request_kinds import POSITIONS, PROVE
 from everwrite.server.requests.homes.broadcast import Broadcast
@@ -77,7 +77,8 @@ class Regions:
             node=config.node,
             regions=routing.reachable_with_own,
             positions=multi_node.watermarks.positions,
-            comparing=LocalComparing(replicator, transport),
+            compare=transport.prove,
+            compared=replicator.filling.proofs.result,
             call=remote.ask,
             rings=membership.rings,
             stores=lambda: membership.stores,

@@ -7,7 +7,7 @@ hub topology does not hide it.
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 import trio
@@ -62,8 +62,6 @@ if TYPE_CHECKING:
     from everwrite.server.services.inspection.monitor import Monitor
 
 __all__ = ["InspectedNode", "Inspector"]
-
-T = TypeVar("T")
 
 CALL_SECONDS: Final = 2.0
 # Less than the command line waits.
@@ -267,24 +265,19 @@ class Inspector:
             )
         ]
 
-    async def ask(self, node: str, topic: str, kind: type[T]) -> T | None:
+    async def ask[T](self, node: str, topic: str, kind: type[T]) -> T | None:
         """A connected node's answer about a topic; None if it gives none."""
-        answer = await self._ask_topic((node,), topic, kind)
-        return None if isinstance(answer, Outcome) else answer
+        return (await self._ask_topic({node: (node,)}, topic, kind)).get(node)
 
-    async def gather(self, topic: str, kind: type[T], *, own_region: bool = False) -> tuple[dict[str, T], list[str]]:
+    async def gather[T](self, topic: str, kind: type[T], *, own_region: bool = False) -> tuple[dict[str, T], list[str]]:
         """The answers of all nodes about a topic, and the nodes that gave none."""
         await self._refresh(ROUTES_SECONDS)
-        routes, prefix = self._routes, f"{self._node.config.region}/" if own_region else ""
+        prefix = f"{self._node.config.region}/" if own_region else ""
         nodes = {name for name in self._reports if name.startswith(prefix)}
-
-        async def ask(name: str, _seconds: float) -> T | Outcome:
-            return await self._ask_topic(routes[name], topic, kind)
-
-        found = (await call_peers(ask, everybody(sorted(nodes & routes.keys())))).answers
+        found = await self._ask_topic({name: self._routes[name] for name in nodes & self._routes.keys()}, topic, kind)
         return found, sorted(nodes - found.keys())
 
-    async def poll(
+    async def poll[T](
         self, topic: str, argument_for: Callable[[str], int], kind: type[T], *, relayed: bool
     ) -> dict[str, T]:
         """The other nodes' answers about a topic.
@@ -295,28 +288,26 @@ class Inspector:
         if relayed:
             await self._refresh(ROUTES_SECONDS)
             routes = {name: route for name, route in self._routes.items() if route}
-        routes |= {name: (name,) for name in self.connected()}
+        return await self._ask_topic(routes | {name: (name,) for name in self.connected()}, topic, kind, argument_for)
 
+    async def _ask_topic[T](
+        self,
+        routes: Mapping[str, Sequence[str]],
+        topic: str,
+        kind: type[T],
+        argument_for: Callable[[str], int | None] = lambda _node: None,
+    ) -> dict[str, T]:
         async def ask(name: str, _seconds: float) -> T | Outcome:
             answer = await self._send(routes[name], _Query(topic=topic, argument=argument_for(name)), CALL_SECONDS)
             if isinstance(answer, Outcome):
                 return answer
             try:
                 return msgspec.msgpack.decode(msgspec.msgpack.decode(answer, type=bytes), type=kind)
-            except msgspec.DecodeError as error:
-                return Outcome(None, f"its answer is malformed: {error}")
+            except msgspec.DecodeError:
+                return Outcome(None, "its release does not know this query")
 
-        replies: Replies[T] = await call_peers(ask, everybody(sorted(routes)))
+        replies: Replies[T] = await call_peers(ask, everybody(routes))
         return replies.answers
-
-    async def _ask_topic(self, route: Sequence[str], topic: str, kind: type[T]) -> T | Outcome:
-        answer = await self._send(route, _Query(topic=topic), CALL_SECONDS)
-        if isinstance(answer, Outcome):
-            return answer
-        try:
-            return msgspec.msgpack.decode(msgspec.msgpack.decode(answer, type=bytes), type=kind)
-        except msgspec.DecodeError:
-            return Outcome(None, "its release does not know this query")
 
     async def key(
         self,

@@ -49,7 +49,8 @@ class Region:
         there = {"us": ["us/us-0"], "ap": ["ap/ap-0"], "eu": ["eu-1"]}
         self.convergence = Convergence(
             self.store, region="eu", node="eu-0", regions=lambda: there,
-            positions=self.far, comparing=self, call=self.call, rings=lambda: self.rings, stores=lambda: True,
+            positions=self.far, compare=self.begin, compared=self.result, call=self.call,
+            rings=lambda: self.rings, stores=lambda: True,
             drift_ms=DRIFT_MS, interval=1e6, residency=Residency.without_rules("eu"), chance=lambda: 0.5,
         )  # fmt: skip
 

@@ -14,9 +14,11 @@ import trio
 
 from everwrite.errors import UnreachableError
 from everwrite.server.common.placement.ring import RingNode, initial_ring
+from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.control.region_health.agent_check import AgentCheck, line
+from everwrite.server.control.region_health.endpoints import own_listeners
 from everwrite.server.control.region_health.health import Finding, HealthReport, State
-from everwrite.server.control.region_health.listeners import AddressBook, Listeners, Question, listeners_of
+from everwrite.server.control.region_health.listeners import AddressBook, Listeners, Question
 from everwrite.server.tools.cmdline.traffic import haproxy
 from tests.cluster.processes import program
 from tests.server.services.web.test_app import call, error
@@ -148,7 +150,8 @@ def test_an_operator_sets_the_share_of_a_node() -> None:
     ],
 )
 def test_an_address_that_is_everywhere_has_no_host(host: str, agent_check: str, listeners: Listeners) -> None:
-    assert listeners_of(host, {"redis": 1, "http": 2}, agent_check) == listeners
+    found = own_listeners(NodeConfig(host=host, agent_check=agent_check), {"redis": 1, "http": 2})
+    assert msgspec.structs.replace(found, clients="") == listeners
 
 
 def test_who_asks_says_where_he_takes_clients() -> None:
