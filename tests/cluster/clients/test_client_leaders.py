@@ -56,6 +56,7 @@ def use(client: everwrite.Client) -> None:
         client.counter(b"count " + key).increment()
 
 
+@pytest.mark.soak
 def test_the_client_follows_the_leader_through_a_handover_and_a_failover(tmp_path: Path) -> None:
     with running_region(tmp_path, 3) as region:
         leader = sole_leader(region)

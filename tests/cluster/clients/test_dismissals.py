@@ -43,6 +43,7 @@ def sentinels_known_at(port):
         return {port, *(each["port"] for each in client.sentinel_sentinels("mymaster", return_responses=True))}
 
 
+@pytest.mark.soak
 def test_an_isolated_leader_sends_away_only_the_clients_that_it_cannot_serve(tmp_path, stack):
     opened, config = stack.enter_context, tmp_path / "node.toml"
     config.write_text('redis_cluster = true\n[[buckets]]\nprefix = "weak:"\nconsistency = "ONE"\n')

@@ -11,7 +11,7 @@ from tests.cluster.processes import HOST, everwrite
 from tests.deploy.generated import init
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_commands_use_the_first_node_that_runs(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     with bundled(tmp_path, eu=1, us=1) as cluster:

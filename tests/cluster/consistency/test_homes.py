@@ -298,6 +298,7 @@ def _set_after(client: redis.Redis, key: str, number: int, expected: str) -> boo
     return client.execute_command("SET", key, str(number), *condition) is not None
 
 
+@pytest.mark.soak
 def test_a_home_moves_without_losing_a_write(regions: tuple[Region, Region]) -> None:
     home, away = regions
     node = f"--node={HOST}:{away.nodes[3].http_port}"

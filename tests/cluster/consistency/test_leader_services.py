@@ -144,6 +144,7 @@ def test_reads_and_wait_outlast_a_frozen_leader(cluster: Cluster) -> None:
             leader.process.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.soak
 def test_writes_from_another_region_are_read_at_local_quorum_ahead_of_the_log(cluster: Cluster) -> None:
     leader, one, other = cluster.leader_first()
     far, links = cluster.far, cluster.links

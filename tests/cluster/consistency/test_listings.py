@@ -68,6 +68,7 @@ def wait_listed(nodes: list[Node], keys: set[str]) -> None:
         eventually(lambda node=node: not refused_listings(node, keys), what=f"{node.name} lists its region's keys")
 
 
+@pytest.mark.soak
 def test_an_isolated_leader_lists_nothing_above_one(tmp_path: Path) -> None:
     with linked_region(tmp_path, 3) as region:
         old = leader_of(region, "old")

@@ -140,6 +140,7 @@ def test_wait_counts_only_the_regions_that_have_an_ordered_write(lab, level):
             lab.heal()
 
 
+@pytest.mark.soak
 def test_status_names_the_cost_and_its_advice_ends_it(lab):
     away = next(region for region in lab.regions if region != homes(lab, lab.regions[0])[0]["region"])
     client, setting = lab.client(away), "buckets.login:.ordering=local"
@@ -161,6 +162,7 @@ def test_status_names_the_cost_and_its_advice_ends_it(lab):
         lab.heal()
 
 
+@pytest.mark.sample(slow=1)
 @pytest.mark.parametrize(
     ("sender", "use", "reply"),
     [

@@ -35,7 +35,7 @@ def test_two_minutes_of_killed_nodes_lose_and_miss_nothing(tmp_path: Path) -> No
     run(tmp_path, SECONDS_AT_LENGTH, faults=["kill"], options=["--durability=always"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_http_names_the_level_of_a_request_and_what_became_of_it(tmp_path: Path) -> None:
     with running_region(tmp_path) as region, closing(Client()) as client:
         first, other, third = region.nodes

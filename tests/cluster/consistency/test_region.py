@@ -78,7 +78,7 @@ def refused_all(client: redis.Redis) -> str:
         client.execute_command("EW.CONSISTENCY", "LOCAL_QUORUM")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_node_alone_never_acknowledges_at_a_quorum(tmp_path: Path) -> None:
     """Not even its first request, before it has heard of any other."""
     region = Region(tmp_path)

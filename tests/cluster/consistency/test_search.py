@@ -124,7 +124,7 @@ def test_a_broken_library_fails_only_search(tmp_path, monkeypatch):
         assert admin.set("k", 1)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_failovers_and_a_restart(tmp_path):
     with linked_region(tmp_path, 3) as region, ExitStack() as stack:
         old = leader_of(region, "d:0")
@@ -234,7 +234,7 @@ def test_a_regional_database_and_its_takeover(lab):
         assert (found(rescued), found(east)) == ([1], [])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_checkpoint_serves_a_restart_and_yields_to_an_erasure(tmp_path):
     def checkpoints():
         with suppress(FileNotFoundError):
@@ -260,7 +260,7 @@ def test_a_checkpoint_serves_a_restart_and_yields_to_an_erasure(tmp_path):
         assert admin.dbsize() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_restarted_node_is_ready_once_it_has_its_indexes(tmp_path):
     """A library that does not load until the test lets it stands for a long build."""
     (slow := tmp_path / "slow").mkdir()

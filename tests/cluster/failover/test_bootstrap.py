@@ -136,9 +136,8 @@ def test_an_emptied_region_waits_for_another_one(tmp_path, nodes):
         await_data(eu.nodes)
 
 
-@pytest.mark.parametrize(
-    ("nodes", "join"), [(3, False), *(pytest.param(*each, marks=pytest.mark.soak) for each in [(3, True), (4, False)])]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("nodes", "join"), [(3, False), (3, True), (4, False)])
 def test_an_emptied_node_copies_its_region_while_another_region_is_down(tmp_path, nodes, join):
     with running_links() as links, ExitStack() as stack:
         down = Region(tmp_path, 1, *OPTIONS, name="down")

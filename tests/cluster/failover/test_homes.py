@@ -83,6 +83,7 @@ def reply_of(node: Node, *words: object, database: int = 0) -> Any:
     return eventually(attempt, seconds=60, what=f"{node.name} runs {words[0]}")[0]
 
 
+@pytest.mark.soak
 def test_a_former_home_that_restarts_pops_nothing_again(nodes: list[Node]) -> None:
     a, b, _ = nodes
     move(b, prefix="jobs:", region="a")

@@ -59,7 +59,8 @@ def two_regions(folder, size):
             us.end()
 
 
-@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("size", [1, 3])
 def test_a_region_that_is_rolled_back_keeps_its_earlier_and_later_writes(tmp_path, size):
     with two_regions(tmp_path, size) as (links, eu, far):
         first = eu.nodes[0]

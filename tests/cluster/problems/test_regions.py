@@ -28,7 +28,7 @@ def test_a_lost_node(site):
     site.see_end("margin")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @clears("witness")
 def test_a_lost_witness(site):
     site.build("eu-0", "us-0")

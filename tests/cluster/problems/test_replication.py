@@ -94,7 +94,7 @@ def test_status_says_how_long_a_region_can_stay_away(site):
         write(site, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_regions_that_resync_each_other_are_recovering_and_keep_their_clients(site):
     site.build(*PAIR, link_bytes_per_second=100_000).links.cut(*PAIR)
     for name in PAIR:

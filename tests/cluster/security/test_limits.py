@@ -65,6 +65,7 @@ def test_excess_clients_are_refused_and_the_store_goes_on(tmp_path: Path) -> Non
             assert late.dbsize() == 20
 
 
+@pytest.mark.soak
 def test_a_node_outlives_having_no_descriptor_at_all(tmp_path: Path) -> None:
     with running_region(tmp_path, 2, "--memtable-bytes=65536", "--durability=os") as region:
         starved, other = region.nodes

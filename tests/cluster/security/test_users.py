@@ -87,7 +87,7 @@ def test_edits_on_both_sides_of_a_partition_merge(tmp_path: Path) -> None:
             assert peer.ask("ACL", "DRYRUN", "shop", "GET", "report:1") == OK
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_an_emptied_node_is_never_open_if_its_password_was_set_by_acl(tmp_path: Path) -> None:
     with ExitStack() as stack:
         us = Region(tmp_path, 1, name="us")
