@@ -1,5 +1,6 @@
 """Files that are replaced while a node runs: how it notices."""
 
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
@@ -32,19 +33,27 @@ class Reloader:
     """Loads files again when they have changed, until that succeeds. `report` hears once of each refused version.
 
     `patient`: only a failure that repeats is reported, because the files are replaced one after the other.
+    `retry_seconds`: the least time before a refused version is loaded again.
     """
 
     def __init__(
-        self, paths: Iterable[Path | None], report: Callable[[ConfigError], object], *, patient: bool = False
+        self,
+        paths: Iterable[Path | None],
+        report: Callable[[ConfigError], object],
+        *,
+        patient: bool = False,
+        retry_seconds: float = 0.0,
     ) -> None:
         self._paths, self._report, self._patient = [*filter(None, paths)], report, patient
+        self._retry_seconds, self._retry_at = retry_seconds, 0.0
         self._used = signature_of(self._paths)
         self._refused: Signature | None = None
         self._reported: Signature | None = None
 
     def reload[T](self, load: Callable[[], T]) -> T | None:
         """What `load` returns; None if the files are unchanged, or it raises `ConfigError`."""
-        if (signature := signature_of(self._paths)) == self._used:
+        signature = signature_of(self._paths)
+        if signature == self._used or (signature == self._refused and time.monotonic() < self._retry_at):
             return None
         try:
             loaded = load()
@@ -52,7 +61,7 @@ class Reloader:
             if signature != self._reported and (signature == self._refused or not self._patient):
                 self._reported = signature
                 self._report(error)
-            self._refused = signature
+            self._refused, self._retry_at = signature, time.monotonic() + self._retry_seconds
             return None
         self._used = signature
         return loaded

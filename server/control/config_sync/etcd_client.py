@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
-from everwrite.server.common.settings.file_changes import Reloader
+from everwrite.server.common.settings.file_changes import LOOK_SECONDS, Reloader
 from everwrite.server.common.settings.node_config import Etcd
 from everwrite.server.common.util.http_client import async_client, root_cause, tls_context
 
@@ -87,6 +87,7 @@ class EtcdClient:
         self._files = Reloader(
             (config.ca, config.cert, config.key),
             partial(logger.warning, "%s; the previous files stay in use [event=etcd_files_refused]"),
+            retry_seconds=LOOK_SECONDS,
         )
         self._context = _context(config)
         self._http = self._client()

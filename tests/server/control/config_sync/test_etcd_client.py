@@ -7,17 +7,19 @@ import http.server
 import json
 import ssl
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
 import trustme
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
+from everwrite.server.common.settings import file_changes
 from everwrite.server.common.settings.config import Etcd as Settings
 from everwrite.server.control.config_sync import etcd_client
 from everwrite.server.control.config_sync.etcd_client import EtcdClient, check_etcd
@@ -308,7 +310,9 @@ def test_files_that_are_replaced_count_from_the_next_call_on(tmp_path: Path, cap
         show("a-new-one-of-another-length")
         with patch.object(etcd_client, "tls_context", side_effect=OSError(errno.EMFILE, "Too many open files")):
             await client.call("kv/range", {})
-        await client.call("kv/range", {})
+        await client.call("kv/range", {})  # too early for another attempt
+        with patch.object(file_changes, "time", Mock(monotonic=lambda: time.monotonic() + file_changes.LOOK_SECONDS)):
+            await client.call("kv/range", {})
         await client.close()
 
     trustme.CA().cert_pem.write_to_path(tmp_path / "ca")
@@ -326,7 +330,7 @@ def test_files_that_are_replaced_count_from_the_next_call_on(tmp_path: Path, cap
         finally:
             server.shutdown()
             thread.join()
-    assert asked == ["old", "old", "old", "old", "a-new-one-of-another-length"]
+    assert asked == [*["old"] * 5, "a-new-one-of-another-length"]
 
 
 def test_files_that_cant_be_used_are_named(tmp_path: Path) -> None:
