@@ -7,6 +7,7 @@ import sys
 import unicodedata
 import zipfile
 from collections import Counter
+from collections.abc import Sequence
 from itertools import cycle
 from pathlib import Path
 from typing import Any
@@ -49,10 +50,11 @@ from tests.support.markers import files_with
 ARCHIVES = sorted(FOLDER.glob("release-*.zip"))
 
 
-def since(version: str) -> pytest.MarkDecorator:
-    """Run a test on the archives of this release and the later ones."""
+def since(version: str, between: Sequence[pytest.MarkDecorator] = ()) -> pytest.MarkDecorator:
+    """Run a test on the archives of this release and the later ones. `between` marks all but the oldest and newest."""
     archives = ARCHIVES[ARCHIVES.index(FOLDER / f"release-{version}.zip") :]
-    return pytest.mark.parametrize("expected", archives, ids=lambda path: path.stem, indirect=True)
+    cases = [pytest.param(path, id=path.stem, marks=between if path in archives[1:-1] else ()) for path in archives]
+    return pytest.mark.parametrize("expected", cases, indirect=True)
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.stem)
@@ -154,8 +156,8 @@ def check_import_resumes(node: Node, expected: dict[str, Any], source_folder: Pa
         assert target.mget(key, "imported") == [None, b"101"]
 
 
-@pytest.mark.sample(slow=2)
 @pytest.mark.slow
+@since("0.1.0", between=[pytest.mark.soak])
 @pytest.mark.xdist_group("cluster")
 def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Path) -> None:
     region = golden_region(tmp_path)
@@ -192,9 +194,8 @@ def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Pat
         region.end()
 
 
-@pytest.mark.sample(slow=2)
 @pytest.mark.slow
-@since("0.2")
+@since("0.2", between=[pytest.mark.soak])
 @pytest.mark.xdist_group("cluster")
 def test_repository_is_restored_and_the_import_resumes(expected: dict[str, Any], tmp_path: Path) -> None:
     # A restore leaves out the cache of the scripts that EVAL has seen.
@@ -278,9 +279,8 @@ def test_tenures_and_seals_are_decoded(expected: dict[str, Any], tmp_path: Path)
     assert any(ledger.tenures and ledger.seals for ledger in ledgers)
 
 
-@pytest.mark.sample(slow=1)
 @pytest.mark.slow
-@since("0.3")
+@since("0.3", between=[pytest.mark.soak])
 @pytest.mark.xdist_group("cluster")
 def test_moved_databases_are_served_and_handed_back(expected: dict[str, Any], tmp_path: Path) -> None:
     with ownership.three_regions(tmp_path) as regions:

@@ -84,7 +84,6 @@ def kill(world: World, region: str) -> None:
         node.alive = False
 
 
-@pytest.mark.sample(slow=8)
 @pytest.mark.slow
 @pytest.mark.parametrize("restarted", ["", "third", "b"])
 @pytest.mark.parametrize("how", ["cut", "outage", "lag", "lag of a majority", "lag unknown to the third voter"])

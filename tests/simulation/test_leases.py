@@ -342,7 +342,6 @@ def violations_after(ambush: str, seed: int) -> str:
     return "; ".join(objections + region.judge.violations())
 
 
-@pytest.mark.sample(slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_simulator_finds(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:

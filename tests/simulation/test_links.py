@@ -14,7 +14,7 @@ from tests.support.link_history import CUTS, FAR_ENDS, POSITIONS, ends_of
 from tests.support.sampling import FIRST_SEED, seeds
 
 pytestmark = pytest.mark.slow
-SAMPLE = [*product(POSITIONS, ["both"], ["dropped"]), ("home.leader", "neighbour", "dropped")]
+SAMPLE = [*product(["home.leader", "away.follower2"], ["both"], ["dropped"]), ("home.leader", "neighbour", "dropped")]
 
 
 def cluster_of(*sizes):
@@ -44,7 +44,6 @@ def cluster_and_cut(position, far, how):
     return cluster, Cut([node], others, how)
 
 
-@pytest.mark.sample(slow=2)
 @pytest.mark.parametrize(
     ("position", "far", "how"),
     [

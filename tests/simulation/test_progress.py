@@ -76,7 +76,6 @@ class Returning(ReturnScenario):
         self.check()
 
 
-@pytest.mark.sample(slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12, 1))
 @pytest.mark.parametrize("at_leader", [True, False], ids=["at the leader", "at a follower"])

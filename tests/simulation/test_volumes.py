@@ -94,7 +94,6 @@ def test_two_moved_nodes_serve_without_the_third(members, durability):
     assert "detected rollbacks" not in region.world.counts
 
 
-@pytest.mark.sample(slow=2)
 @SHAPES
 @ROLES
 @pytest.mark.parametrize("snapshot", ["cold", "hot, then restarted", "hot and old"])
@@ -447,7 +446,6 @@ def assert_both_runs_survive(region, nodes):
         assert (database.counter(b"count").value, {*database.set(b"set")}) == (2, {b"forgotten", b"later"})
 
 
-@pytest.mark.sample(slow=1)
 @ROLES
 @pytest.mark.parametrize("author_returns", [True, False])
 def test_a_repeated_origin_that_a_peer_has_taken_loses_no_write(role, author_returns):
@@ -564,7 +562,6 @@ def test_of_two_clones_that_start_together_only_one_is_confirmed():
         assert [ask_peers(node, *previous).is_complete for _ in range(2)] == [True, False]
 
 
-@pytest.mark.sample(slow=2)
 @ROLES
 @pytest.mark.parametrize("kind", ["clone", "copy"])
 def test_peers_refuse_a_second_process_of_a_node(role, kind):

@@ -167,7 +167,6 @@ def test_a_client_returns_to_a_paused_region_only_to_its_writes(tmp_path):
         assert peer.ask("GET", "written") == b"$9\r\nmeanwhile\r\n"
 
 
-@pytest.mark.sample(slow=1)
 @pytest.mark.parametrize("options", [(), ("--partitions=16", "--replication-factor=3")], ids=["whole", "sharded"])
 def test_a_leader_announces_its_stop_and_names_its_successor(tmp_path, options):
     nodes = 4 if options else 3

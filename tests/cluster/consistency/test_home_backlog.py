@@ -156,7 +156,6 @@ def test_a_lock_brings_the_data_of_its_last_holder_in_both_directions(nodes, cli
         successor.delete("orders:lock")
 
 
-@pytest.mark.sample(slow=1)
 @pytest.mark.parametrize("behind", ["home", "client"])
 def test_a_write_that_cannot_wait_for_the_backlog_has_no_effect(client, there, behind):
     lag(client if behind == "home" else there, 4)

@@ -162,7 +162,6 @@ def test_status_names_the_cost_and_its_advice_ends_it(lab):
         lab.heal()
 
 
-@pytest.mark.sample(slow=1)
 @pytest.mark.parametrize(
     ("sender", "use", "reply"),
     [

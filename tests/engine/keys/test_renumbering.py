@@ -120,7 +120,6 @@ def send_merged_state(sender, receiver):
     send_state(sender, receiver)
 
 
-@pytest.mark.sample(slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "send",

@@ -233,7 +233,6 @@ def make_one_table(path: Path, values: str) -> dict[bytes, bytes]:
         return dict(db.scan())
 
 
-@pytest.mark.sample(slow=4)
 @pytest.mark.parametrize("values", ["compressible", "random", "large", "deceptive"])
 @pytest.mark.parametrize("place", ["footer", "directory", "both", "properties"])
 def test_a_table_without_footer_or_directory_is_found_block_by_block(place: str, values: str, tmp_path: Path) -> None:

@@ -66,7 +66,6 @@ class Region:
         assert all(self.db.bloom(KEY).contains(*(item for _, item in self.added - self.deleted)))
 
 
-@pytest.mark.sample(slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("transfer", ["log", "resync", "both"])
 @pytest.mark.parametrize("seed", seeds(300, 2))

@@ -53,9 +53,11 @@ def test_a_sender_slows_down_at_once_for_its_receiver_and_speeds_up_gradually() 
     assert pauses == pytest.approx([STEP_INTERVAL, SLOW_PAUSE, SLOW_PAUSE / SPEEDUP_MAX, 0])
 
 
-@pytest.mark.sample(slow=1)
 @pytest.mark.slow
-@pytest.mark.parametrize(("busy", "cut"), [(None, False), ("b0", False), ("b1", False), ("b2", True)])
+@pytest.mark.parametrize(
+    ("busy", "cut"),
+    [(None, False), ("b2", True), *(pytest.param(name, False, marks=pytest.mark.soak) for name in ("b0", "b1"))],
+)
 def test_a_backlog_yields_to_the_requests_at_any_node_of_the_receiving_region(busy: str | None, cut: bool) -> None:
     bank = Bank(1, 3)
     sender, receivers = bank.all[0], bank.of("b")

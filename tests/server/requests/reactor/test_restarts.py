@@ -231,7 +231,6 @@ PENDING = "eval for/i=1,600/do/redis.call('xadd','k',i,'f',i)/end 0; xgroup crea
 PENDING += "; xreadgroup group g c streams k >"
 
 
-@pytest.mark.sample(slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "commands",

@@ -48,10 +48,15 @@ def differences(directory, histories, count, meetings, policy):
     return found
 
 
-@pytest.mark.sample(slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", POLICIES)
-@pytest.mark.parametrize(("count", "meetings"), SCHEDULES.values(), ids=SCHEDULES)
+@pytest.mark.parametrize(
+    ("count", "meetings"),
+    [
+        pytest.param(*each, id=name, marks=() if name in ("two regions", "three regions") else pytest.mark.soak)
+        for name, each in SCHEDULES.items()
+    ],
+)
 def test_every_way_of_delivery_gives_the_same(tmp_path, count, meetings, policy):
     draw = Random(seed_range(1)[0])
     histories = [make(draw, count) for make in (random_history, contended_history) for _ in range(sized(125, 3000))]

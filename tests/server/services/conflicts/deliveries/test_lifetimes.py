@@ -76,7 +76,6 @@ def parsed(kind, replies):
     return value and value.decode(), ttl
 
 
-@pytest.mark.sample(slow=10)
 @pytest.mark.slow
 @every_schedule
 @every_way

@@ -80,7 +80,6 @@ each_domain = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(slow=8)
 @pytest.mark.slow
 @each_domain
 def test_scripts_and_whole_states_merge_alike(tmp_path, name, policy):
@@ -96,7 +95,6 @@ def test_scripts_and_whole_states_merge_alike(tmp_path, name, policy):
     assert [f"{each.case} gives {each.final!r}" for each in differing] == []
 
 
-@pytest.mark.sample(slow=6)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in DOMAINS if name not in RACING and not DOMAINS[name].eviction])
 def test_by_default_data_and_ordered_replies_fit_an_order(tmp_path, name):

@@ -30,7 +30,6 @@ def restore(server, key):
     assert CliRunner().invoke(conflicts, ["restore", node, found.id], catch_exceptions=False).exit_code == 0
 
 
-@pytest.mark.sample(slow=10)
 @pytest.mark.parametrize("by_state", [False, True])
 @pytest.mark.parametrize("loses_here", [False, True])
 @pytest.mark.parametrize(
