@@ -10,7 +10,7 @@ from everwrite.server.common.placement.link_graph import Place, gateway_of
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, Release
 from everwrite.server.control.region_health.health_signals import LocalEvidence
 from everwrite.server.replication.leadership import machine
-from everwrite.server.replication.protocol.catchup.interleaved_resync import InterleavedResync
+from everwrite.server.replication.protocol.catchup.outgoing_resync import OutgoingResync
 from everwrite.server.replication.replicator.replication import Replicator
 from tests.simulation.checkers.progress import BOUND_SECONDS, Stalled
 from tests.simulation.harness.cluster import ClusterNode
@@ -96,7 +96,7 @@ def test_writes_do_not_wait_for_a_resync_from_another_region(version, down: int,
 def blocking_resyncs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader resyncs its followers in place of its log, which can stop its commits for good."""
     monkeypatch.setattr(Replicator, "_can_record", lambda _replicator: False)
-    monkeypatch.setattr(InterleavedResync, "helps", lambda _error: False)
+    monkeypatch.setattr(OutgoingResync, "may_interleave", lambda _error: False)
 
 
 def stalled_region() -> Returning:

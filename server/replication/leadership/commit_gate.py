@@ -8,23 +8,16 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
 
-from everwrite.errors import EverwriteError
 from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.server.replication.leadership.ledger import Writes
 from everwrite.server.replication.leadership.log_damage import LogDamage
-from everwrite.server.replication.protocol.catchup.committed_states import Substitute
+from everwrite.server.replication.protocol.catchup.committed_states import HOLD_SECONDS, poll_delay
 from everwrite.server.replication.protocol.effects import Effect, SendFrame
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.ring.membership import Link
 
-__all__ = ["HOLD_SECONDS", "POLL_SECONDS", "Awaited", "CommitGate"]
-
-# A link whose frames wait for longer is closed, and older states are not sent any more.
-HOLD_SECONDS: Final = 30.0
-# The least and the most time between two requests for commit positions.
-POLL_SECONDS: Final = (0.002, 0.1)
+__all__ = ["Awaited", "CommitGate"]
 
 
 @dataclass(slots=True)
@@ -39,19 +32,17 @@ class Awaited:
 
 @dataclass(slots=True)
 class _Held:
-    """Frames that wait at the gate."""
+    """Frames of the answer to an `Ask` that wait at the gate."""
 
     since: float  # the link is closed `HOLD_SECONDS` after this
     link: Link
-    series: int | None  # frames of the same link and series leave in order
+    series: int  # the number of the `Ask`, whose frames leave in order
     awaited: Awaited
     frames: list[bytes]
-    substitute: Substitute | None  # builds frames from committed states, if the wait takes too long
-    superseded: bool = False  # a substitute has begun, so `frames` must never be sent
 
 
 class CommitGate:
-    """Decides whether exported writes are committed, and queues the frames that wait for that.
+    """Decides whether exported writes are committed, and queues the answers that wait for that.
 
     Args:
         refresh: Updates this node's own commit positions.
@@ -131,46 +122,26 @@ class CommitGate:
                 self._ask(now, {origin for origin, _, _ in awaited.writes})
         return outcome
 
-    def holds(
-        self,
-        now: float,
-        link: Link,
-        frames: list[bytes],
-        series: int | None = None,
-        substitute: Substitute | None = None,
-    ) -> bool:
-        """Queue frames that were just built, unless they can be sent now. Returns whether they were queued.
-
-        Frames of one link and `series` keep their order; those with a series are urgent. The frames need a `substitute`
-        if the commit may depend on this peer, which acknowledges nothing until it has them.
-        """
+    def holds(self, now: float, link: Link, frames: list[bytes], series: int) -> bool:
+        """Queue frames that were just built, unless they can be sent now. Returns whether they were queued."""
         awaited = self.exported(now, now)
         if self.pursue(now, awaited) and not any(each.link is link and each.series == series for each in self._held):
             return False
-        self._held.append(_Held(now, link, series, awaited, frames, substitute))
-        self.due_at = min(self.due_at, now + POLL_SECONDS[0])
+        self._held.append(_Held(now, link, series, awaited, frames))
+        self.due_at = min(self.due_at, now + poll_delay(0))
         self._wake(self.due_at)
         return True
 
     def release(self, now: float) -> None:
-        """Send the frames that are committed or whose substitute is due, and close the links that cannot go on."""
+        """Send the frames that are committed, and close the links that cannot go on."""
         due, waiting, failed = self.due_at <= now, [], []
-        blocked: set[tuple[Link, int | None]] = set()
-        substituting = False
+        blocked: set[tuple[Link, int]] = set()
         for held in self._held:
             outcome = self.pursue(now, held.awaited) if due else self.outcome(held.awaited)
-            frames = None
-            if (held.link, held.series) in blocked or outcome is False:
-                pass
-            elif held.substitute and (held.superseded or (outcome is None and held.substitute.due_at <= now)):
-                frames, substituting = self._substitute(now, held, held.substitute), True
-            elif outcome:
-                frames = held.frames
-            if frames is not None:
-                for frame in frames:
-                    self._emit(SendFrame(held.link.session.connection, frame, held.series is not None, held.series))
-                if not (held.substitute and held.superseded and held.substitute.continues()):
-                    continue
+            if outcome and (held.link, held.series) not in blocked:
+                for frame in held.frames:
+                    self._emit(SendFrame(held.link.session.connection, frame, urgent=True, series=held.series))
+                continue
             blocked.add((held.link, held.series))
             waiting.append(held)
             if (outcome is False or held.since + HOLD_SECONDS <= now) and held.link not in failed:
@@ -181,24 +152,7 @@ class CommitGate:
         if not self._held:
             self.due_at = math.inf
         elif due:
-            wait = 0.0 if substituting else (now - self._held[-1].since) / 2
-            self.due_at = now + min(max(wait, POLL_SECONDS[0]), POLL_SECONDS[1])
-
-    def _substitute(self, now: float, held: _Held, substitute: Substitute) -> list[bytes] | None:
-        """Build frames from committed states in place of the held ones; None if they are not ready."""
-        try:
-            frames = substitute.make(now)
-        except EverwriteError:
-            held.since = -math.inf  # ends the link
-            return None
-        if frames is not None and substitute.continues():
-            # The frames that it replaces cannot be sent any more. Those behind it are not stuck.
-            held.superseded, held.awaited = True, Awaited([], 0)
-            for each in self._held:
-                each.since = now if each.link is held.link else each.since
-        for each in self._held if substitute.of_resync else ():
-            each.superseded |= each.link is held.link and each.substitute is not None and each.substitute.of_resync
-        return frames
+            self.due_at = now + poll_delay(now - self._held[-1].since)
 
     def may_interrupt(self, link: Link) -> bool:
         """Whether a link may stop its stream for the end of a resync. Links take turns, so that commits go on."""

@@ -22,7 +22,7 @@ from everwrite.replica.identity import renaming_name
 from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
-from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
+from everwrite.server.replication.leadership.commit_gate import CommitGate
 from everwrite.server.replication.leadership.exported_logs import ExportedLogs, may_be_rolled_back
 from everwrite.server.replication.leadership.former_ledger import FormerLedger
 from everwrite.server.replication.leadership.holder import Holder
@@ -34,7 +34,11 @@ from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.tails import Tail, minority_tails
 from everwrite.server.replication.leadership.takeover import PositionReport
 from everwrite.server.replication.leadership.void_writes import KeepVoid, VoidWrites
-from everwrite.server.replication.protocol.catchup.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
+from everwrite.server.replication.protocol.catchup.committed_states import (
+    REBALANCE_REPLAY_BYTES,
+    CommittedStates,
+    poll_delay,
+)
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.identity.ack_record import AckRecord
 from everwrite.server.replication.protocol.protocol import State
@@ -549,7 +553,7 @@ class Tenures:
     def _ask(self, now: float, origins: set[int]) -> None:
         """Ask the leaders with these origins for their commit positions, or all nodes if one is not connected."""
         due = {at for at in origins - {self._database.origin} if self._asked_at.get(at, -math.inf) <= now}
-        self._asked_at.update(dict.fromkeys(due, now + POLL_SECONDS[0] / 2))
+        self._asked_at.update(dict.fromkeys(due, now + poll_delay(0) / 2))
         links = {
             peer.origin: peer.receiver
             for peer in (self._membership.members() if due else ())

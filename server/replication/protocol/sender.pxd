@@ -53,9 +53,9 @@ cdef class Sender:
     cdef double _waiting_since          # infinite: nothing waits
     cdef double _throttled_until
     cdef bint _awaited, _relayed, _eager, _rerouted, _log_may_do
-    cdef object _store, _stream, _resync, _streamed, _selection, _backlog, _relay_stalls, _unconfirmed, _reroutes
-    cdef object _interleaved            # an `InterleavedResync`, or None; never together with `_resync`
-    cdef object _transfers, _pulls, _asks, _substituted
+    cdef object _store, _stream, _streamed, _selection, _backlog, _relay_stalls, _unconfirmed, _reroutes
+    cdef object _resync, _interleaved   # an `OutgoingResync` in place of the log, or beside it; never both
+    cdef object _transfers, _pulls, _asks
     cdef readonly double parts_at       # when `next_parts` is due
 
     cdef inline bint has_held(self) noexcept:

@@ -11,19 +11,20 @@ from libc.stdint cimport int64_t, uint64_t
 from everwrite.server.replication.protocol.session cimport Session
 
 from functools import partial
-from itertools import chain, repeat, takewhile
+from itertools import takewhile
 
-from everwrite.crdt.batch import STATES, encode_batch, is_claim
+from everwrite.crdt.batch import is_claim
 from everwrite.crdt.clock import covers
-from everwrite.crdt.parts import split_state
-from everwrite.errors import LogCutError, PeerError, StorageError
-from everwrite.replica.repair.state_parts import StateParts, parts_of
+from everwrite.errors import EverwriteError, LogCutError, PeerError, StorageError
+from everwrite.replica.repair.state_parts import parts_of
 from everwrite.server.common.placement.topology import Selection, Stalls
 from everwrite.server.replication.protocol.wire import messages
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
-from everwrite.server.replication.protocol.catchup.committed_states import RESYNC_WAIT, Substitute
-from everwrite.server.replication.protocol.catchup.interleaved_resync import InterleavedResync
-from everwrite.server.replication.protocol.catchup.large_answers import LargeAnswer, LargeAnswers
+from everwrite.server.replication.protocol.catchup.answer_queue import AnswerQueue, QueuedAnswer
+from everwrite.server.replication.protocol.catchup.committed_states import check_wait, poll_delay
+from everwrite.server.replication.protocol.catchup.outgoing_resync import (
+    BLOCKING_WAIT_SECONDS, INTERLEAVED_WAIT_SECONDS, OutgoingResync,
+)
 from everwrite.server.replication.protocol.wire.messages import (
     OVERWRITTEN, Answer, Ask, Heartbeat, KeyState, PartsTaken, Pull, Reroute, Resync, ResyncEnd, Route, Want,
 )
@@ -41,10 +42,9 @@ REPAIRS_SHARE = 0.5
 # Questions that wait behind a large state. Older and further ones stay unanswered, as by a slow replica.
 ASKS_WAITING_MAX = 256
 ASK_WAIT_SECONDS = 10.0
-PULL_WAIT_SECONDS_MAX = 30.0  # for a commit or a table repair
+PULL_REPAIR_SECONDS_MAX = 30.0
 PULL_REPAIR_POLL_SECONDS = 0.1
 EVERY_PARTITION = b"\xff"
-SAVE_POLL_SECONDS = 0.01
 FIRST_RESYNC_WINDOW_BYTES = 64 << 10
 
 cdef enum:
@@ -94,7 +94,7 @@ cdef bint _resync_awaits_acks(Sender link) except -1:
     if link.near_node is not None or link.unacked_bytes < <int64_t>FIRST_RESYNC_WINDOW_BYTES:
         return False
     cursor = link._transfers.resync
-    return cursor is not None and cursor.id != 0 and 2 * len(link._unacked) > cursor.position.batch
+    return link._resync.batches is not None and cursor.id != 0 and 2 * len(link._unacked) > cursor.position.batch
 
 
 @cython.final
@@ -176,7 +176,7 @@ cdef class Sender:
         self.filter_by(filters)
         self._transfers = transfers
         transfers.connected(hello.transfers)
-        self._pulls, self._asks, self._substituted = LargeAnswers(), LargeAnswers(), LargeAnswers()
+        self._pulls, self._asks = AnswerQueue(), AnswerQueue()
         self.acked = dict(hello.applied)
         self.wanted = hello.partitions
         self.route = hello.route
@@ -237,13 +237,12 @@ cdef class Sender:
         if isinstance(message, Pull):
             self.pulls_served += 1
             number = 0 if self.committed_states is None else self.committed_states.number(message)
-            if not self._pulls:
-                return self._serve_pull(now, now, message, number)
             self._pulls.waiting.append((now, message, number))
+            frames = self._step_pulls(now)
+            self._plan_parts(now)
+            return frames
         if isinstance(message, PartsTaken):
             (self._asks if message.number else self._pulls).note_taken(message)
-            if not message.number:
-                self._substituted.note_taken(message)
             self._plan_parts(now)
         if isinstance(message, Ask):
             self.asks_served += 1
@@ -268,7 +267,7 @@ cdef class Sender:
         return ask.number, self._answer(now, ask)
 
     def next_parts(self, double now):
-        """Take a step of a large answer or an interleaved resync; return a question's number or None, and frames."""
+        """Take a step of a queued answer or an interleaved resync; return a question's number or None, and frames."""
         try:
             if self._pulls.due_at(now) <= now:
                 return None, self._step_pulls(now)
@@ -282,9 +281,8 @@ cdef class Sender:
         """The connection is lost: leave what can resume to the `PeerTransfers`."""
         if self._pulls is None:
             return  # it was refused before it began to send
-        self._transfers.disconnected(now, self._substituted.unconfirmed or self._pulls.unconfirmed)
-        for answers in (self._pulls, self._asks, self._substituted):
-            answers.clear()
+        self._transfers.disconnected(now, self._pulls.unconfirmed)
+        self._pulls, self._asks = AnswerQueue(), AnswerQueue()  # releases the snapshots
         self.parts_at = INFINITY
 
     cdef void hurry(self) noexcept:
@@ -346,7 +344,7 @@ cdef class Sender:
             self.flush_at = max(self._paced_until, self._throttled_until)
             return []
         if self.throttle is not None and not self._awaited and (
-            self._resync is not None
+            (self._resync is not None and not self._resync.held)
             or (self._stream is not None and <int64_t>self._stream.unread_bytes > limits.batch_bytes_max)
         ):
             return self._flush_backlog(now)
@@ -358,6 +356,8 @@ cdef class Sender:
         cdef list frames = self._flush_step(now, min(size, self._batch_bytes), SCANNED_PER_SENT * size)
         # The step may have scanned much and sent little. A resync's batch, or one atomic group, may exceed the size.
         done = max(size, self.body_bytes - before, <int64_t>sum(map(len, frames)))
+        if self._resync is not None:
+            done = max(done, len(self._resync.held))  # it leaves without a step of its own
         self._throttled_until = self.throttle.end_step(now, done)
         self.flush_at = max(self.flush_at, self._paced_until, self._throttled_until)
         return frames
@@ -538,93 +538,77 @@ cdef class Sender:
     def _plan_parts(self, double now):
         self.parts_at = min(self._pulls.due_at(now), self._asks.due_at(now), self._interleaved_due_at(now))
 
-    def _serve_pull(self, double now, double arrived_at, pull, number):
-        substitute = None
-        if self.committed_states is not None:
-            large = LargeAnswers()
-            make = partial(self._committed_frames, pull, number, large)
-            substitute = Substitute(now + self.committed_states.pull_wait(), make, continues=large.__bool__)
+    def _step_pulls(self, double now):
+        pulls, frames = self._pulls, []
+        if pulls.may_read:
+            self._read_pull(now, *pulls.waiting.popleft())
+        while pulls.answers and self._choose_committed(now, answer := pulls.answers[0]):
+            for part in pulls.next_parts():
+                transactions = self._store.transaction_positions([part])
+                frames.append(self.session.encode(KeyState(answer.request.key, part, transactions)))
+            if answer.is_large:
+                for each in pulls.answers:
+                    each.began = now  # the time behind a large state is no wait for a commit
+                break
+        return frames
+
+    def _read_pull(self, double now, double arrived_at, pull, number):
         if (answer := self._transfers.resume_pull(pull)) is not None:
-            self._pulls.current = self._pulls.unconfirmed = answer
-            self._plan_parts(now)
-            return []
+            self._pulls.answers.append(answer)
+            self._pulls.unconfirmed = answer
+            return
         try:
             state = self._store.outgoing_state(pull.key)
         except StorageError as error:
             if self.gate is None or not awaits_repair(error, self._store.failed_with):
                 raise
-            if now > arrived_at + PULL_WAIT_SECONDS_MAX:
+            if now > arrived_at + PULL_REPAIR_SECONDS_MAX:
                 raise PeerError("the key that it has pulled was not repaired in time", cause="corruption") from None
             self._pulls.waiting.appendleft((arrived_at, pull, number))
-            self._pulls.pause(now, PULL_REPAIR_POLL_SECONDS)
-            self._plan_parts(now)
-            return []
-        if not isinstance(state, StateParts):
-            return self._once_committed(now, self._state_frames(pull, state), substitute)
-        awaited = None if substitute is None else self.gate.exported(now, now)
-        self._pulls.current = LargeAnswer(pull, state, now, number, awaited)
-        self._plan_parts(now)
-        return []
-
-    def _step_pulls(self, double now):
-        if (answer := self._pulls.current) is None:
-            return self._serve_pull(now, *self._pulls.waiting.popleft())
-        if answer.awaited is not None and not self._choose_committed(now, answer):
-            self._pulls.pause(now)
-            return []
-        if (part := self._pulls.next_part()) is None:
-            return []
-        return self._once_committed(now, [self._state_frame(answer.request, part)])
+            self._pulls.paused_until = now + PULL_REPAIR_POLL_SECONDS
+            return
+        awaited = None if self.gate is None else self.gate.exported(now, now)
+        self._pulls.answers.append(QueuedAnswer(pull, parts_of(state), now, number, awaited))
 
     def _choose_committed(self, double now, answer):
-        """Whether a large answer has only committed writes by now. If that takes long, it gets an older state."""
-        if not self.gate.pursue(now, answer.awaited):
-            if now < answer.began + self.committed_states.pull_wait():
-                return False
-            if (state := self._read_committed(answer.request, answer.number, now)) is None:
-                if now > answer.began + PULL_WAIT_SECONDS_MAX:
-                    raise PeerError("the state that it has pulled was not committed in time", cause="uncommitted")
+        """Whether a pull's answer has only committed writes by now. In this region it soon gets an older state."""
+        outcome = answer.awaited is None or self.gate.pursue(now, answer.awaited)
+        if outcome is False:
+            raise PeerError("the state that it has pulled has writes that were not committed", cause="uncommitted")
+        if outcome is None:
+            waited, is_near = now - answer.began, self.committed_states is not None
+            is_due = is_near and waited >= self.committed_states.pull_wait()
+            if not is_due or (state := self._read_committed(answer, now)) is None:
+                check_wait(waited)
+                self._pulls.paused_until = max(self._pulls.paused_until, now + poll_delay(0 if is_near else waited))
                 return False
             answer.parts = parts_of(state)
         answer.awaited = None
         return True
 
-    def _step_asks(self, double now):
-        if (answer := self._asks.current) is None:
-            arrived_at, ask, _ = self._asks.waiting.popleft()
-            return ask.number, self._answer(now, ask) if now < arrived_at + ASK_WAIT_SECONDS else []
-        if (part := self._asks.next_part()) is None:
-            return None, []
-        if self._asks.current is None:
-            self._asks.waiting.appendleft((now, answer.request, answer.number))
-        piece = Answer(answer.number, [part], True, {}, self._store.transaction_positions([part]))
-        return answer.number, [self.session.encode(piece)]
-
-    def _committed_frames(self, pull, number, large, double now):
-        """The `Substitute` for a small answer. The committed state may be large, and then goes through `large`."""
-        if not large:
-            if not isinstance(state := self._read_committed(pull, number, now), StateParts):
-                return None if state is None else self._state_frames(pull, state)
-            large.current = LargeAnswer(pull, state, now, number)
-        if large.due_at(now) > now or (part := large.next_part()) is None:
-            return None
-        self._substituted = large
-        return [self._state_frame(pull, part)]
-
-    def _read_committed(self, pull, number, double now):
+    def _read_committed(self, answer, double now):
         if self.gate.log_damage.blocks_replay():
             return None
         try:
-            return self.committed_states.answer(now, pull, number, self.wanted)
+            return self.committed_states.answer(now, answer.request, answer.number, self.wanted)
         except LogDamageError as error:
             self.gate.log_damage.note(error)
             return None
+        except EverwriteError as error:
+            raise PeerError("cannot read a committed state of the pulled key", cause="uncommitted") from error
 
-    def _state_frames(self, pull, state):
-        return [self._state_frame(pull, part) for part in split_state(state)]
-
-    def _state_frame(self, pull, part):
-        return self.session.encode(KeyState(pull.key, part, self._store.transaction_positions([part])))
+    def _step_asks(self, double now):
+        asks = self._asks
+        if not asks.answers:
+            arrived_at, ask, _ = asks.waiting.popleft()
+            return ask.number, self._answer(now, ask) if now < arrived_at + ASK_WAIT_SECONDS else []
+        answer = asks.answers[0]
+        if not (parts := asks.next_parts()):
+            return None, []
+        if not asks.answers:
+            asks.waiting.appendleft((now, answer.request, answer.number))
+        piece = Answer(answer.number, parts, True, {}, self._store.transaction_positions(parts))
+        return answer.number, [self.session.encode(piece)]
 
     def _answer(self, double now, ask):
         limit = self.settings.batch_bytes_max
@@ -635,12 +619,12 @@ cdef class Sender:
             if not awaits_repair(error, self._store.failed_with):
                 raise
             return []  # the peer asks another replica, as when this one is slow
-        if large and self._asks.current is not None:
+        if large and self._asks.answers:
             if len(self._asks.waiting) < ASKS_WAITING_MAX:
                 self._asks.waiting.append((now, ask, ask.number))
             return []
         if large:
-            self._asks.current = LargeAnswer(Ask(ask.number, rest, ask.whole), large[0], now, ask.number)
+            self._asks.answers.append(QueuedAnswer(Ask(ask.number, rest, ask.whole), large[0], now, ask.number))
             self._plan_parts(now)
         elif rest:
             self._half_answered.append(Ask(ask.number, rest, ask.whole))
@@ -727,12 +711,13 @@ cdef class Sender:
     def _resync_after(self, double now, error):
         if self.gate is not None:
             self.gate.log_damage.note(error)
-        if self.committed_states is None or not InterleavedResync.helps(error):
+        if self.committed_states is None or not OutgoingResync.may_interleave(error):
             return self._begin_resync(now, str(error))
         if self._streamed == self._commit_content() or self._interleaved is not None:
             return self._begin_resync(now, str(error))  # the peer lacks the very log that commits need
-        since = min(now, self._waiting_since)
-        self._interleaved = InterleavedResync(since, str(error), self._selection.partitions, self.gate, self._states)
+        resync = OutgoingResync(str(error), self._states, self._transfers, self.gate, INTERLEAVED_WAIT_SECONDS)
+        resync.since, resync.partitions = min(now, self._waiting_since), self._selection.partitions
+        self._interleaved = resync
         self.resyncs += 1
         self._log_may_do, self._resync_keys = False, 0
         self._plan_parts(now)
@@ -743,17 +728,14 @@ cdef class Sender:
         self.session.step(Local.LOG_CUT)
         self.resyncs += self._interleaved is None
         self.close()
-        self._log_may_do = False
-        if self.committed_states is not None and self.gate.log_damage.blocks_replay():
-            self.committed_states.for_resync = False
-        self._resync = self._states(self.committed_states is not None and self.committed_states.for_resync)
-        if reason is OVERWRITTEN:
-            # The log is still there, and takes over before a state can show part of a new transaction.
-            self._resync = takewhile(lambda _: not self._lacks_transactions(), self._resync)
+        self._log_may_do, self._resync_keys = False, 0
+        begin = partial(self._states, until_transaction=reason is OVERWRITTEN)
+        wait_seconds = INFINITY if self.committed_states is None else BLOCKING_WAIT_SECONDS
+        self._resync = OutgoingResync(reason, begin, self._transfers, self.gate, wait_seconds)
         self.flush_at = now
         return [self.session.encode(Resync(reason[:1000]))]
 
-    def _states(self, bint committed):
+    def _states(self, bint committed, bint until_transaction=False):
         """The batches of a resync, of the current states or the `committed` ones."""
         source = self.committed_states.new_view(self._selection.partitions) if committed else self._store
         self._resync_keys = 0
@@ -761,7 +743,8 @@ cdef class Sender:
             self._since(), self._selection.store_ids, *_filter(self._selection.partitions), progress=self._looked_at,
             cursor=self._transfers.begin_resync(), **self._screened(),
         )
-        return chain(takewhile(lambda _: self._transfers.awaits_save(), repeat(b"")), batches)
+        # Where the log is still there, it takes over before a state can show part of a new transaction.
+        return takewhile(lambda _: not self._lacks_transactions(), batches) if until_transaction else batches
 
     def _interleaved_due_at(self, double now):
         if self._interleaved is None or self._acked_sequence < <uint64_t>self._interleaved.sequence:
@@ -779,9 +762,7 @@ cdef class Sender:
             resync.start_over()
             resync.due_at = now + REPAIR_RETRY_SECONDS
             return []
-        if data is None:
-            if self._transfers.awaits_save():
-                resync.due_at = now + SAVE_POLL_SECONDS
+        if not data:
             return []
         if is_claim(data):
             if self.gate.may_interrupt(self):
@@ -789,7 +770,7 @@ cdef class Sender:
             resync.wait(now)
             return []
         frame = self._states_batch(now, data)
-        resync.sent(self._sequence)
+        resync.held, resync.sequence = b"", self._sequence
         if self.throttle is not None:
             resync.due_at = self.throttle.end_step(now, max(self.throttle.begin_step(now), len(frame)))
         return [frame]
@@ -807,30 +788,22 @@ cdef class Sender:
         self._resync_keys = keys
 
     def _flush_resync(self, double now):
-        assert self._resync is not None
-        if self._transfers.awaits_save():
-            self.flush_at = self._paced_until = now + SAVE_POLL_SECONDS
-            return []
+        resync = self._resync
         try:
-            data = next(self._resync, None) if not self._log_does(now) else None
+            data = None if self._log_does(now) else resync.peek(now)
         except (LogDamageError, StorageError) as error:
             self._note_unreadable(error)
             # It ends without a claim, so another resync follows.
-            self._resync = iter(())
-            self.flush_at = self._paced_until = now + REPAIR_RETRY_SECONDS
-            return []
+            data, resync.batches, resync.due_at = b"", iter(()), now + REPAIR_RETRY_SECONDS
         if data is None:
             return self._end_resync(now)
-        replies_sent = self._replies_sent
-        frames = [self._states_batch(now, data)] if data else []
+        if not data:
+            self.flush_at = self._paced_until = max(now, resync.due_at)
+            return []
+        resync.held, frames = b"", [self._states_batch(now, data)]
         if self.unacked_bytes < self.settings.window_bytes:
             self.flush_at = now
-        if self.committed_states is None:
-            return self._once_committed(now, frames)
-        if self.committed_states.for_resync:
-            return frames
-        give_up = partial(self._give_up_resync, self._sequence, replies_sent)
-        return self._once_committed(now, frames, Substitute(now + RESYNC_WAIT, give_up, of_resync=True))
+        return frames
 
     def _note_unreadable(self, error):
         """Raise an error of a resync's source, unless a flush or a table repair will end it."""
@@ -848,23 +821,7 @@ cdef class Sender:
     def _end_resync(self, double now):
         self._resync = None
         self.session.step(Local.RESYNC_SENT)
-        end = [self.session.encode(ResyncEnd(self._sequence))]
-        # It only has to stay behind the batches.
-        unchanged = None if self.committed_states is None else Substitute(now, lambda _: end)
-        return self._once_committed(now, end, unchanged) + self._continue_after_resync(now)
-
-    def _give_up_resync(self, uint64_t sequence, uint64_t replies_sent, _now):
-        """End the resync without a claim; the next sends committed states. Returns an empty batch for a held one."""
-        self.committed_states.for_resync = True
-        self._replies_sent = min(self._replies_sent, replies_sent)
-        if self._resync is not None:
-            self._resync = iter(())
-        return [self.session.encode(messages.Batch(sequence, 0, 0, encode_batch(STATES, [], 0, b""), None))]
-
-    def _once_committed(self, double now, list frames, substitute=None):
-        """Those of `frames`, which may have key states, that can be sent now. The gate sends the others later."""
-        held = self.gate is not None and self.gate.holds(now, self, frames, substitute=substitute)
-        return [] if held else frames
+        return [self.session.encode(ResyncEnd(self._sequence))] + self._continue_after_resync(now)
 
     def _log_does(self, double now):
         """Whether the log serves the peer again, as if it had connected only now: others have brought it the rest."""

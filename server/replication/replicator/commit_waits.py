@@ -4,7 +4,8 @@ from collections.abc import Callable, Mapping
 
 import trio
 
-from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, Awaited, CommitGate
+from everwrite.server.replication.leadership.commit_gate import Awaited, CommitGate
+from everwrite.server.replication.protocol.catchup.committed_states import poll_delay
 
 __all__ = ["CommitWaits"]
 
@@ -38,6 +39,6 @@ class CommitWaits:
         while (outcome := self.poll(awaited)) is None:
             if now >= began + seconds:
                 break
-            await trio.sleep(min(max(now - began, POLL_SECONDS[0]) / 2, POLL_SECONDS[1]))
+            await trio.sleep(poll_delay(now - began))
             now = trio.current_time()
         return bool(outcome)

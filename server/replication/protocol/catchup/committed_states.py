@@ -5,20 +5,21 @@ may be waiting for the receiver. It then gets older, committed states, and the r
 """
 
 import math
-from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from everwrite.bindings.committed_view import CommittedView
+from everwrite.errors import PeerError
 from everwrite.replica.repair.state_parts import StateParts
 from everwrite.replica.store import Store
 from everwrite.server.replication.protocol.wire.messages import Pull
 
-__all__ = ["REBALANCE_REPLAY_BYTES", "RESYNC_WAIT", "CommittedStates", "Substitute"]
+__all__ = ["HOLD_SECONDS", "REBALANCE_REPLAY_BYTES", "CommittedStates", "check_wait", "poll_delay"]
 
-# Seconds for which states wait for a commit: of a pull, of a pull while the view is open, and of a resync.
+# States wait for a commit at most this long. Their link is closed then.
+HOLD_SECONDS: Final = 30.0
+# Seconds until a pull gets committed states: at first, and while the view is open.
 PULL_WAIT: Final = 0.1
 OPEN_WAIT: Final = 0.005
-RESYNC_WAIT: Final = 0.25
 IDLE_SECONDS: Final = 10.0
 # A new replica pulls most keys that change, and writes wait for it if another replica fails. The log that a view has
 # to replay first is limited to this while partitions move.
@@ -26,24 +27,21 @@ REBALANCE_REPLAY_BYTES: Final = 4 << 20
 _USER_SPACE: Final = b"\x02"
 
 
-class Substitute(NamedTuple):
-    """From `due_at` on, `make(now)` replaces frames that wait for a commit; it returns None until it can.
+def poll_delay(waited: float) -> float:
+    """Seconds until the next request for commit positions, after a wait of so many."""
+    return min(max(waited / 4, 0.002), 0.05)
 
-    `of_resync`: the later frames of the link's resync have to be replaced too. While `continues()` holds after `make`
-    has returned frames, further calls return more.
-    """
 
-    due_at: float
-    make: Callable[[float], list[bytes] | None]
-    of_resync: bool = False
-    continues: Callable[[], object] = bool
+def check_wait(waited: float) -> None:
+    """Raise `PeerError` if states have waited too long for their commit."""
+    if waited > HOLD_SECONDS:
+        raise PeerError("the writes in its key states were not committed in time", cause="uncommitted")
 
 
 class CommittedStates:
-    """The committed states of `store` for one link. `for_resync`: a resync with current states has been given up."""
+    """The committed states of `store` for one link."""
 
     def __init__(self, store: Store) -> None:
-        self.for_resync = False
         self._store = store
         self._view: CommittedView | None = None
         self._used_at = -math.inf

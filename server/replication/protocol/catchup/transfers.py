@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 
 from everwrite.replica.sending.resync_cursor import ResyncCursor
-from everwrite.server.replication.protocol.catchup.large_answers import LargeAnswer
+from everwrite.server.replication.protocol.catchup.answer_queue import QueuedAnswer
 from everwrite.server.replication.protocol.catchup.saved_resyncs import SUSPENDED_SECONDS_MAX, SavedResyncs
 from everwrite.server.replication.protocol.wire.messages import Pull
 
@@ -29,7 +29,7 @@ class PeerTransfers:
         self.saved_as, self._saved = "", SavedResyncs(None, lambda _: None)
         self._rewound_at = 0  # the change of the `SavedResyncs` that has to be durable before the resync goes on
         self._expires_at = math.inf
-        self._pulled: tuple[float, LargeAnswer] | None = None  # with the time at which it expires
+        self._pulled: tuple[float, QueuedAnswer] | None = None  # with the time at which it expires
 
     def keep_in(self, saved: SavedResyncs, name: str) -> None:
         """Save the resync under the peer's name, and take the one from before a restart."""
@@ -42,7 +42,7 @@ class PeerTransfers:
         if self._pulled is not None and self._pulled[1].parts.name not in self.received:
             self._pulled = None
 
-    def disconnected(self, now: float, pulled: LargeAnswer | None) -> None:
+    def disconnected(self, now: float, pulled: QueuedAnswer | None) -> None:
         """Suspend the transfers. `pulled` is the last large answer to a pull, if the peer may lack parts of it."""
         self._expires_at = now + SUSPENDED_SECONDS_MAX
         if pulled is not None:
@@ -78,7 +78,7 @@ class PeerTransfers:
         if self.resync is not None:
             self._saved.save(self.saved_as, self.resync)
 
-    def resume_pull(self, pull: Pull) -> LargeAnswer | None:
+    def resume_pull(self, pull: Pull) -> QueuedAnswer | None:
         """The suspended answer to this pull, at the peer's position. The key may have changed since its snapshot."""
         if self._pulled is None or (answer := self._pulled[1]).request != pull:
             return None

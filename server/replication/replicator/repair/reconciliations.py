@@ -28,10 +28,11 @@ from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.clock import merge
 from everwrite.errors import PeerError, ReadOnlyError, StorageError
 from everwrite.server.common.placement.ring import partitions_in
-from everwrite.server.replication.leadership.commit_gate import HOLD_SECONDS, Awaited
+from everwrite.server.replication.leadership.commit_gate import Awaited
 from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.leadership.replica_sets import encode_mask
 from everwrite.server.replication.leadership.tenures import Tenures
+from everwrite.server.replication.protocol.catchup.committed_states import HOLD_SECONDS
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver

@@ -13,7 +13,7 @@ from everwrite.errors import StorageError
 from everwrite.replica.sending.resync_cursor import ResyncCursor
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import RingNode, initial_ring
-from everwrite.server.replication.protocol.catchup.large_answers import WINDOW_PARTS
+from everwrite.server.replication.protocol.catchup.answer_queue import WINDOW_PARTS
 from everwrite.server.replication.protocol.catchup.saved_resyncs import SUSPENDED_SECONDS_MAX
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
