@@ -58,8 +58,8 @@ class Database(StoreMapping, Operations):
         """
         return read_repair.answer(self, question, limit, positions, of_members=True, large=large)
 
-    def join_piece(self, states: Sequence[bytes], conversation: read_repair.Conversation) -> int:
-        """As `join_states`, but of one piece of an answer, and durable only with the next `commit`."""
+    def join_piece(self, states: Sequence[bytes], conversation: read_repair.Conversation | None = None) -> int:
+        """As `join_states`, but durable only with the next `commit`; with a `conversation`, of a piece of an answer."""
         return read_repair.join_states(self, states, conversation)
 
     def forget_parts(self, conversation: read_repair.Conversation) -> None:

@@ -9,7 +9,7 @@ from everwrite.integrity.inspection import Meter, check_file, check_log, check_t
 from everwrite.integrity.invariants import check_entries
 from everwrite.integrity.report import Damage, Report
 from everwrite.replica.identity import decode_identity
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.replica.store import Store
 from everwrite.storage import manifest as manifests
 

@@ -37,7 +37,6 @@ from everwrite.replica.space.horizon cimport raise_horizon
 from everwrite.replica.identity_file cimport IdentityFile
 from everwrite.replica.receiving.inbound cimport BatchApplier
 from everwrite.replica.maintenance cimport Maintenance
-from everwrite.replica.sharding.partition_stats cimport partition_sum
 from everwrite.replica.sharding.purge cimport Purger
 from everwrite.replica.sending.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport recover
@@ -54,6 +53,7 @@ from everwrite.replica.background import close_in_forks
 from everwrite.replica.receiving.pull_ahead import needs_ahead
 from everwrite.replica.log import log_retention
 from everwrite.replica.options import choice_of, number_of, path_of
+from everwrite.replica.repair.range_sums import sums_of_leaves
 from everwrite.replica.sending.resync import read_state, resync_batches
 from everwrite.replica.sending.stream_start import open_stream
 from everwrite.replica.statistics import store_statistics
@@ -752,7 +752,7 @@ cdef class Store:
 
     def partition_digest(self, size_t partition, int bits):
         """16 bytes that tell what the keys of one of 2 ** `bits` partitions hold: as `Store.digest`."""
-        return partition_sum(self.keyspace, bits, partition).to_bytes(16, "little")
+        return sums_of_leaves(self.digest_leaves(), [<object>partition << (64 - bits)], bits)
 
 
 def clock_of(Store store not None):

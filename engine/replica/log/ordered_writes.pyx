@@ -7,22 +7,18 @@ from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.write_ranges cimport WriteRanges
-from everwrite.keys.changes.change_log cimport FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport flushed_position
 from everwrite.replica.log.frame_iterator cimport LogFrame, next_change, open_frame
-from everwrite.replica.sharding.holdings cimport forget_key, put_purged_key
 from everwrite.replica.log.log_reader cimport LogReader, log_has, read_log
 from everwrite.replica.sending.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport ledger_name, rebuild_memory
 from everwrite.replica.store cimport Store
-from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_u64, put_u8, reader_left, reader_of,
-)
+from everwrite.util.coding cimport Reader, Slice, buffer_free, buffer_slice, get_u64, reader_left, reader_of
 from everwrite.util.status cimport check
 
 from everwrite.errors import LogCutError
+from everwrite.replica.sharding.purge import log_purge
 
 __all__ = ["OrderedWrites", "has_ledger"]
 
@@ -178,20 +174,8 @@ cdef class OrderedWrites:
 
         `purged`: keys that have such writes in table files, and are dropped whole. Their partitions must be unfilled.
         """
-        cdef Keyspace keys = self.keys
-        cdef Buffer frame
-        buffer_init(&frame)
-        self.keys.lock()
-        try:
-            for key in purged:
-                frame.size = 0
-                check(put_u8(&frame, FRAME_PURGE) | put_purged_key(&frame, bytes_slice(key)))
-                keys.errors.check(keys.log.reserve(frame.size))
-                keys.errors.check(keys.log.logged(keys.log.wal.append(buffer_slice(&frame))))
-                keys.errors.check(forget_key(keys, bytes_slice(key)))
-        finally:
-            keys.unlock()
-            buffer_free(&frame)
+        for key in purged:
+            log_purge(self.keys, [key])
         self.store.commit_log()
         self._roll_back(list(ranges), bits)
 

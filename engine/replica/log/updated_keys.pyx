@@ -1,4 +1,4 @@
-"""The names of the keys that have updates beyond given positions, whether these came in a log or as states."""
+"""The names of stored keys, page by page, and of those with updates beyond given positions, from a log or a state."""
 
 from libc.stdint cimport uint64_t
 
@@ -19,45 +19,50 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check
 
-from everwrite.errors import ClosedError, LogCutError, ProtocolError
+from everwrite.errors import LogCutError, ProtocolError
 
 cdef enum:
     # The store is locked for one page.
-    UPDATED_PAGE_KEYS = 4096
-    UPDATED_PAGE_BYTES = 1 << 16
+    PAGE_KEYS = 4096
+    PAGE_BYTES_PER_KEY = 16
 
 
-def updated_keys(Store store not None, after, bytes partitions not None, int bits, bytes start not None):
-    """One page of the stored keys from `start` on, deleted ones included, with an update later than `after`.
+def key_page(
+    Keyspace keys not None, bytes start not None, size_t limit=PAGE_KEYS, PartitionSet scope=None, after=None
+):
+    """The keys in `scope` among the next `limit` stored ones from `start` on, deleted and expired ones included.
 
-    `after`: timestamps by origin; other origins are ignored. `partitions`: a bitmap of 2 ** `bits`.
+    Long names end a page earlier. With `after`, timestamps by origin, only keys with a later update of such an origin.
     Returns the keys and the `start` of the next page, or None at the end. Raises ClosedError or StorageError.
     """
-    cdef PartitionSet scope = PartitionSet(partitions, bits, store.keyspace.placement)
     cdef bytes entry = bytes([SPACE_USER]) + start
     cdef Slice first = bytes_slice(entry)
     cdef Vector least
+    cdef const Vector* wanted = NULL if after is None else &least
     cdef Buffer found
-    cdef Reader names
+    cdef Reader r
     cdef int status
-    if store.errors.closed:
-        raise ClosedError("the store is closed")
     vector_init(&least)
     buffer_init(&found)
     try:
-        vector_load(&least, {origin: timestamp + 1 for origin, timestamp in after.items()})
+        vector_load(&least, {origin: timestamp + 1 for origin, timestamp in (after or {}).items()})
         with nogil:
-            store.lock()
-            status = _collect_updated(store.keyspace, first, &least, scope, &found)
-            store.unlock()
-        store.errors.check(status)
-        names, keys = reader_of(buffer_slice(&found)), []
-        while reader_left(&names):
-            keys.append(slice_bytes(get_slice(&names)))
-        return keys, keys.pop() if status else None
+            keys.lock()
+            status = keys.errors.failed or _collect_page(keys, first, limit, wanted, scope, &found)
+            keys.unlock()
+        keys.errors.check(status)
+        r, names = reader_of(buffer_slice(&found)), []
+        while reader_left(&r):
+            names.append(slice_bytes(get_slice(&r)))
+        return names, names.pop() if status else None
     finally:
         vector_free(&least)
         buffer_free(&found)
+
+
+def updated_keys(Store store not None, after, bytes partitions not None, int bits, bytes start not None):
+    """A `key_page` with updates later than `after`, in `partitions`: a bitmap of 2 ** `bits`."""
+    return key_page(store.keyspace, start, PAGE_KEYS, PartitionSet(partitions, bits, store.keyspace.placement), after)
 
 
 def logged_keys(Store store not None, after, uint64_t since):
@@ -107,13 +112,14 @@ cdef int _note_logged(const Change* change, const Vector* least, set found) exce
     return 0
 
 
-cdef int _collect_updated(
-    Keyspace keys, Slice first, const Vector* least, PartitionSet scope, Buffer* found
+cdef int _collect_page(
+    Keyspace keys, Slice first, size_t limit, const Vector* least, PartitionSet scope, Buffer* found
 ) noexcept nogil:
     """A Status, or 1 if the last name in `found` is the start of the next page."""
     cdef LsmIterator* it = keys.lsm.iterator()
     cdef Slice stored, name
-    cdef int status, looked = 0
+    cdef size_t looked = 0, bytes_max = PAGE_BYTES_PER_KEY * max(limit, <size_t>PAGE_KEYS)
+    cdef int status
     if it == NULL:
         return Status.ERR_MEMORY
     status = keys.lsm.seek(it, first)
@@ -123,13 +129,13 @@ cdef int _collect_updated(
         if stored.data[0] != SPACE_USER:
             status = Status.OK
             break
-        if looked == UPDATED_PAGE_KEYS or found.size >= UPDATED_PAGE_BYTES:
+        if looked == limit or found.size >= bytes_max:
             status = Status.ERR_MEMORY if put_slice(found, name) else 1
             break
         looked += 1
-        if scope.has_entry(stored):
-            status = keys.load(SPACE_USER, name)
-            if status >= 0 and _has_update_from(keys, least) and put_slice(found, name):
+        if scope is None or scope.has_entry(stored):
+            status = Status.OK if least == NULL else keys.load(SPACE_USER, name)
+            if status >= 0 and (least == NULL or _has_update_from(keys, least)) and put_slice(found, name):
                 status = Status.ERR_MEMORY
         if status >= 0:
             status = keys.lsm.next(it)

@@ -18,22 +18,28 @@ from everwrite.crdt.digest cimport (
     context_item,
     digest_key,
     digest_key_from,
+    element_item,
     head_item,
     leaves_bytes,
     leaves_new,
+    no_sum,
     sum_add,
 )
+from everwrite.crdt.element_cursor cimport aim_at_elements, walk_element
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.placement cimport PlacementRule
-from everwrite.crdt.state cimport SPACE_USER, Head, Sum, head_decode, head_free, head_init
+from everwrite.crdt.state cimport (
+    SPACE_USER, Element, Head, Sum, element_free, element_init, head_decode, head_free, head_init, head_is_cleared,
+)
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
-from everwrite.storage.lsm cimport LsmIterator, Pin, pin_init, pin_release
+from everwrite.storage.lsm cimport Lsm, LsmIterator, Pin, pin_init, pin_release
 from everwrite.storage.memtable cimport Memtable, entry_key, entry_removed, memtable_walk, slot_entry
 from everwrite.storage.table_format cimport KEY_HASH_SEED, Table
 from everwrite.storage.table_reader cimport HashCursor, hash_cursor_free, hash_cursor_init, hash_cursor_next
 from everwrite.storage.versions cimport Version
+from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
     Buffer,
     Reader,
@@ -60,7 +66,6 @@ cdef enum LeafScanTuning:
     SCANNED_AT_ONCE = 1000       # of a scan, before others get the lock
     STRAY_ENTRIES = 24           # of other leaves, which a search by hash reads in each table
     BY_HASH_COST = 24            # of an entry found by its hash, in entries of a scan in order
-    SCANNED_PER_KEY = 8          # keys that `keys_from` reads for each one that it is asked for
     LOOK_AHEAD = 8               # slots of a memory table
     FOUND_ITEM_BYTES = 24
     FOUND_BYTES = 32             # an item, and the index of its key
@@ -69,6 +74,29 @@ cdef enum LeafScanTuning:
 cdef int _by_hash(const void* left, const void* right) noexcept nogil:
     cdef uint64_t first = load_u64(<const uint8_t*>left), second = load_u64(<const uint8_t*>right)
     return (first > second) - (first < second)
+
+
+cdef int _recount(Lsm lsm, Slice key, Head* head) noexcept nogil:
+    """Replace the sum in a key's head by that of its elements."""
+    cdef Walk walk
+    cdef Element element
+    cdef Slice name
+    cdef int i, kind, status = Status.OK
+    head.sum = no_sum()
+    walk_prepare(&walk)
+    element_init(&element)
+    # Of all kinds that have entries: a bounded counter's cells are alive without being counted.
+    for i in range(head.collection_count):
+        kind = head.collections[i].kind
+        if status < 0 or head_is_cleared(head, kind):
+            continue
+        status = aim_at_elements(&walk, lsm, key, head, kind)
+        while status >= 0 and (status := walk_next(&walk, lsm, &name)) > 0:
+            status = walk_element(&walk, lsm, &element)
+            sum_add(&head.sum, element_item(&element, kind, name))
+    element_free(&element)
+    walk_free(&walk, lsm)
+    return status
 
 
 cdef class _Leaves:
@@ -82,6 +110,7 @@ cdef class _Leaves:
     cdef Buffer names
     cdef Buffer start            # where a scan in order goes on
     cdef Horizon horizon         # unless it is None, contexts count, as far as it doesn't cover them
+    cdef Lsm elements            # unless it is None, the sums of collections are recounted from it
     cdef Sum* sums
 
     def __cinit__(self):
@@ -132,8 +161,13 @@ cdef class _Leaves:
     cdef int add_item(self, Head* head, Slice stored, Slice value, DigestKey place) noexcept nogil:
         cdef uint64_t position = self.position(stored, place.first)
         cdef Sum item
+        cdef int status
         if head_decode(head, value) < 0:
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+        if self.elements is not None:
+            status = _recount(self.elements, slice_of(stored.data + 1, stored.size - 1), head)
+            if status < 0:
+                return status
         item = head_item(head, place)
         if self.horizon is not None:
             item = context_item(head, self.horizon.of_entry(stored), item, place)
@@ -397,28 +431,22 @@ def sum_portions(Store store not None, leaves, horizon, PlacementRule placement=
     return leaves_bytes(found.sums)
 
 
+def rebuild(Store store not None):
+    """The leaves of `store` from a scan of all heads and elements: what `Store.digest_leaves` must equal.
+
+    Others may use the store meanwhile, but what they write may count or not. Raises StorageError.
+    """
+    cdef _Leaves found = _Leaves(store.keyspace.placement, range(LEAVES), None, True)
+    found.elements = store.keyspace.lsm
+    while _scan_portion(store.keyspace, found):
+        pass
+    return leaves_bytes(found.sums)
+
+
 def keys_in_leaves(Keyspace keyspace not None, leaves):
     """The keys in these leaves, deleted ones too, as a list of bytes; some may be gone, or come, meanwhile."""
     wanted = sorted(set(leaves))
     return finished(_name_portions(keyspace, wanted, _Leaves(keyspace.placement, wanted, None, False)))
-
-
-def keys_from(Keyspace keyspace not None, leaves, bytes start not None, size_t count):
-    """As `keys_in_leaves`, which misses displaced keys: about `count` keys in key order from `start` on, or fewer.
-
-    Returns the keys and where to continue, None at the end.
-    """
-    cdef _Leaves found = _Leaves(keyspace.placement, leaves, None, False)
-    if put_bytes(&found.start, <const uint8_t*>start, len(start)) != 0:
-        raise MemoryError("out of memory for a scan")
-    keys = []
-    for _ in range(max(1, count * LeafScanTuning.SCANNED_PER_KEY // LeafScanTuning.SCANNED_AT_ONCE)):
-        if not _scan_portion(keyspace, found):
-            return keys + found.take_names(), None
-        keys += found.take_names()
-        if <size_t>len(keys) >= count:
-            break
-    return keys, found.start.data[1 : found.start.size]
 
 
 def finished(portions):

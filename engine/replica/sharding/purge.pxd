@@ -3,7 +3,6 @@
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.commit cimport Committer
-from everwrite.util.coding cimport Buffer
 
 
 cdef class Purger:
@@ -21,4 +20,3 @@ cdef class Purger:
 
     cdef int mark(self, int what, PartitionSet partitions) except -1            # `what`: a Holding
     cdef object purge(self, bytes partitions, int bits, size_t keys_max)        # as `Store.purge`
-    cdef int _log_buffer(self, Buffer* frame) except -1

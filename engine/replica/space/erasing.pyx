@@ -18,48 +18,24 @@ from everwrite.keys.deltas cimport delta_begin, delta_end, put_resets
 from everwrite.keys.generic cimport op_delete
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
-from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Slice, empty_slice, slice_of
-from everwrite.util.status cimport Status, check
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice, empty_slice
+from everwrite.util.status cimport check
 
 from everwrite.crdt.clock import covers, merge
+from everwrite.replica.log.updated_keys import key_page
 from everwrite.replica.space.shredding import drop_keys
 
 __all__ = ["OTHER_STORES", "delete_if_old", "drop_old_keys", "has_old_writes", "purge_tombstones", "stored_names"]
 
 OTHER_STORES = -1
-
-cdef enum:
-    LISTED_NAMES = 500      # before others get the lock
-    LISTED_NAME_BYTES = 1 << 20
+LISTED_NAMES = 500      # before others get the lock
 
 
 def stored_names(Store store not None, bytes start not None):
     """The next stored keys from `start` on, deleted and expired ones included; none at the end."""
-    cdef Keyspace keys = store.keyspace
-    cdef LsmIterator* it = NULL
-    cdef size_t size = 0
-    cdef int found
-    start, names = bytes([SPACE_USER]) + start, []
-    with nogil:
-        keys.lock()
-    try:
-        keys.errors.check_usable()
-        it = keys.lsm.iterator()
-        found = check(Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, bytes_slice(start)))
-        while (
-            found and keys.lsm.key(it).data[0] == SPACE_USER and len(names) < LISTED_NAMES and size < LISTED_NAME_BYTES
-        ):
-            names.append(slice_bytes(slice_of(keys.lsm.key(it).data + 1, keys.lsm.key(it).size - 1)))
-            size += keys.lsm.key(it).size
-            found = check(keys.lsm.next(it))
-        return names
-    finally:
-        if it != NULL:
-            keys.lsm.iterator_free(it)
-        keys.unlock()
+    return key_page(store.keyspace, start, LISTED_NAMES)[0]
 
 
 def has_old_writes(Store store not None, bytes key not None, dict cuts not None):

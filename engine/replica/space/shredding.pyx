@@ -1,27 +1,23 @@
 """Removes keys from one store, and then their bytes from its files. Any thread may call it."""
 
 from everwrite.crdt.key_filter cimport KeyFilter
-from everwrite.crdt.state cimport SPACE_USER, head_decode, head_kind
-from everwrite.keys.changes.change_log cimport FRAME_PURGE
+from everwrite.crdt.state cimport SPACE_USER, head_kind
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport flushed_position
-from everwrite.replica.sharding.holdings cimport forget_keys, put_purged_key
 from everwrite.replica.store cimport Store
-from everwrite.storage.lsm cimport Lsm, LsmIterator
-from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_u8, slice_of
-from everwrite.util.status cimport Status, check
+from everwrite.storage.lsm cimport Lsm
+from everwrite.util.arguments cimport bytes_slice
 
 import os
 from functools import partial
 
+from everwrite.replica.log.updated_keys import key_page
+from everwrite.replica.sharding.purge import log_purge
 from everwrite.replica.space.garbage import has_garbage_of
 
 __all__ = ["Shredder", "drop_keys", "purge_keys"]
 
-cdef enum:
-    SHRED_SCANNED_KEYS = 2000   # before others get the lock
-    SHRED_FRAME_BYTES = 1 << 20
+SHRED_SCANNED_KEYS = 2000   # before others get the lock
 
 
 def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared not None, bytes start not None):
@@ -31,34 +27,21 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
     keys. Raises StorageError.
     """
     cdef Keyspace keys = store.keyspace
-    cdef LsmIterator* it = NULL
-    cdef Slice stored
-    cdef int found, scanned = 0, size = 0, kept = 0
-    start, following, dropped = bytes([SPACE_USER]) + start, None, []
+    dropped, kept = [], 0
     with nogil:
         keys.lock()
     try:
-        keys.errors.check_usable()
-        it = keys.lsm.iterator()
-        found = check(Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, bytes_slice(start)))
-        while found and keys.lsm.key(it).data[0] == SPACE_USER:
-            stored = slice_of(keys.lsm.key(it).data + 1, keys.lsm.key(it).size - 1)
-            if scanned == SHRED_SCANNED_KEYS or size >= SHRED_FRAME_BYTES:
-                following = slice_bytes(stored)
-                break
-            scanned += 1
-            if chosen.has(stored):
-                check(head_decode(&keys.theirs, keys.lsm.value(it)))
-                if spared.has(stored) and head_kind(&keys.theirs):
-                    kept += 1
-                else:
-                    dropped.append(slice_bytes(stored))
-                    size += stored.size
-            found = check(keys.lsm.next(it))
-        drop_keys(store, dropped)
+        names, following = key_page(keys, start, SHRED_SCANNED_KEYS)
+        for name in names:
+            if not chosen.has(bytes_slice(name)):
+                continue
+            store._check(keys.load(SPACE_USER, bytes_slice(name)))
+            if spared.has(bytes_slice(name)) and head_kind(&keys.head):
+                kept += 1
+            else:
+                dropped.append(name)
+        log_purge(keys, dropped)
     finally:
-        if it != NULL:
-            keys.lsm.iterator_free(it)
         keys.unlock()
     if dropped:
         store.commit_log()
@@ -67,27 +50,7 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
 
 def drop_keys(Store store not None, list names not None):
     """Drop stored keys from this store alone. The caller commits. Raises StorageError."""
-    cdef Keyspace keys = store.keyspace
-    cdef Buffer frame
-    cdef int status
-    if not names:
-        return
-    buffer_init(&frame)
-    with nogil:
-        keys.lock()
-    try:
-        keys.errors.check_usable()
-        check(put_u8(&frame, FRAME_PURGE))
-        for name in names:
-            check(put_purged_key(&frame, bytes_slice(<bytes?>name)))
-        keys.errors.check(keys.log.reserve(frame.size))
-        keys.errors.check(keys.log.logged(keys.log.wal.append(buffer_slice(&frame))))
-        with nogil:
-            status = forget_keys(keys, slice_of(frame.data + 1, frame.size - 1))
-        keys.errors.check(status)
-    finally:
-        keys.unlock()
-        buffer_free(&frame)
+    log_purge(store.keyspace, names)
 
 
 cdef class Shredder:

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 import msgspec
 import trio
 
-from everwrite.errors import EverwriteError, ProtocolError, Unavailable
+from everwrite.errors import EverwriteError, Unavailable
 from everwrite.replica.receiving.fences import refuse_late_states
-from everwrite.replica.repair.read_repair import Conversation
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.requests.rpc.node_choice import NodeChoice
 from everwrite.server.requests.rpc.rpc import Call, Hedge, Hedged, Outcome, Quorum, Request, Threshold, call_peers
@@ -123,12 +122,8 @@ class KeyStates:
         if not states:
             return
         refuse_late_states(self._store, states)
-        conversation = Conversation()
-        self._store.join_piece(states, conversation)
+        self._store.join_piece(states)
         self._soon += 1
-        if not conversation.whole:
-            self._store.forget_parts(conversation)
-            raise ProtocolError("the states end in the middle of one: parts of it are missing, and it wasn't joined")
 
     async def kept(self) -> None:
         """Return once all that was joined is durable."""

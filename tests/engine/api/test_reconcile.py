@@ -19,9 +19,8 @@ from everwrite.api.reconcile_messages import MESSAGE_BYTES_MAX
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import LocalProtocolError, TooLargeError
 from everwrite.reconcile import EXAMPLES_MAX, Initiator, Responder
-from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import contexts
-from everwrite.replica.repair.leaf_scan import finished, scan_portions
+from everwrite.replica.repair.leaf_scan import finished, rebuild, scan_portions
 from tests.support.native import MemoryFiles
 from tests.support.sampling import examples
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 
 from everwrite.api.database import open_database
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.engine.crdt.test_join_laws import KEYS, START_MS, STEPS, Twins, joined, run
 from tests.reference.digest import leaves
 from tests.simulation.harness.engine_store import EngineStore

@@ -14,7 +14,7 @@ from everwrite.crdt.batch import CHANGES, CLAIM, STATES, decode_batch, encode_ba
 from everwrite.crdt.need import Need
 from everwrite.crdt.parts import PART_BYTES, as_body, split_state
 from everwrite.reconcile import Initiator, Responder
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.server.replication.replicator.topology.backfills import Backfills
 from tests.server.replication.replicator.test_replication_store import RealNode, regions
 from tests.support.compiled import patch_compiled

@@ -12,7 +12,7 @@ from everwrite.bindings.freeing_steps import FreeingSteps
 from everwrite.crdt.key_filter import ALL_KEYS
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.keys.ttl.expiry import ReapScan
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.support import native
 from tests.support.cold_disk import ColdDisk
 from tests.support.native import FaultyFiles

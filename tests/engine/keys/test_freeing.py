@@ -12,7 +12,7 @@ import pytest
 from everwrite.api.database import Database, open_database
 from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.errors import NotAnIntegerError
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.types.streams import stream_access
 from tests.support import native
 from tests.support.native import MemoryFiles

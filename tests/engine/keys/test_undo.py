@@ -7,7 +7,7 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.errors import EverwriteError, WrongTypeError
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.support.kinds import SAMPLES
 from tests.support.native import FaultyFiles, MemoryFiles
 from tests.support.sampling import seeds

@@ -11,7 +11,7 @@ from everwrite import ProtocolError
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.reference.state_format import Cursor
 from tests.support.native import MemoryFiles
 

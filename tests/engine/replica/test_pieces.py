@@ -16,7 +16,7 @@ from everwrite.api.database import Database, open_database
 from everwrite.crdt.batch import STATES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
 from everwrite.crdt.parts import as_body, split_state
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.tools.doctor import diagnose, salvage
 from tests.support.compiled import patch_compiled
 from tests.support.native import MemoryFiles, WatchedFiles

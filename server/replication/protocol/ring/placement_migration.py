@@ -24,8 +24,9 @@ from everwrite.crdt.batch import decode_batch
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
+from everwrite.replica.log.updated_keys import key_page
 from everwrite.replica.repair import exchange
-from everwrite.replica.repair.leaf_scan import finished, keys_from
+from everwrite.replica.repair.leaf_scan import finished
 from everwrite.replica.repair.state_stream import StateStream
 from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.exchange_file import ExchangeFile, Header
@@ -40,7 +41,6 @@ from everwrite.util.quantities import plural
 
 __all__ = ["Migrated", "Migration", "cancel", "migrate"]
 
-_LEAVES: Final = range(1 << 14)
 _KEYS_AT_ONCE: Final = 1000
 _BATCH_BYTES: Final = 1 << 20
 _MIGRATING: Final = b"placement/migrating"
@@ -272,7 +272,7 @@ class Migration:
         store, bits, stream = self._store, self._bits, StateStream(self._store, _BATCH_BYTES)
         start: bytes | None = b""
         while start is not None:
-            keys, start = keys_from(store._keyspace, _LEAVES, start, 64 * _KEYS_AT_ONCE)
+            keys, start = key_page(store._keyspace, start, 64 * _KEYS_AT_ONCE)
             moving: dict[int, list[bytes]] = {}
             for key in keys:
                 before, after = store.placement.partition_of(key, bits), rule.partition_of(key, bits)

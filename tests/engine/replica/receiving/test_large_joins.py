@@ -17,8 +17,8 @@ from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, ReadOnlyError, WrongTypeError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.log.ordered_writes import OrderedWrites
-from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import join_in_steps
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.kinds import SAMPLES

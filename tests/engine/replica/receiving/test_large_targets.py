@@ -8,8 +8,8 @@ from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.need import Joining
 from everwrite.crdt.parts import as_body
 from everwrite.replica.receiving.state_records import apply_and_record, has_deferred_joins, join_deferred
-from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.repair.exchange import join_in_steps, join_state_batch
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.support.compiled import patch_compiled
 from tests.support.kinds import SAMPLES
 from tests.support.native import MemoryFiles

@@ -16,7 +16,7 @@ from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.errors import GapError, ReadOnlyError
 from everwrite.reconcile import Initiator, Responder
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.replica.repair.state_parts import StateParts
 from everwrite.replica.sending.resync_cursor import ResyncCursor
 from tests.support.kinds import SAMPLES

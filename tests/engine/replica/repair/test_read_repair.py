@@ -16,7 +16,7 @@ from everwrite import ClockDriftError, ClosedError, ProtocolError, TooLargeError
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import PART_BYTES
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.replica.repair.read_repair import Conversation, answer, forget_parts, join_states
 from tests.reference.model import join, normal
 from tests.reference.workload import make_request

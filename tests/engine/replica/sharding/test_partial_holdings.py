@@ -17,7 +17,7 @@ from everwrite.api.database import Database, open_database
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.stability import announcement_name, encode_announcement
 from everwrite.errors import LogCutError
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.engine.replica.sharding.test_purge import ALL, START_MS, reconcile
 from tests.support.native import MemoryFiles

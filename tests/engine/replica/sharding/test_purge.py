@@ -14,7 +14,7 @@ from everwrite.crdt.batch import SELECTED_CLAIM, decode_batch, encode_batch
 from everwrite.errors import LogCutError, ProtocolError
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.checkpoint import flushed_horizon
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.support import native
 from tests.support.native import MemoryFiles

@@ -14,8 +14,7 @@ from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import StorageError
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.identity import PlacementState
-from everwrite.replica.repair.digest_rebuild import rebuild
-from everwrite.replica.repair.leaf_scan import finished, scan_portions
+from everwrite.replica.repair.leaf_scan import finished, rebuild, scan_portions
 from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.tools.doctor import salvage

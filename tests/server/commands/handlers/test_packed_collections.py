@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from everwrite.bindings import discarded, siblings
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from tests.support import native
 from tests.support.native import MemoryFiles
 from tests.support.sampling import seeds, sized

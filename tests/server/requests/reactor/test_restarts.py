@@ -10,7 +10,7 @@ import trio
 
 from everwrite.api.database import Database
 from everwrite.bindings.access import keep_system_resident
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.server.commands.handlers.internal.loading import commands_for
 from everwrite.server.requests.reactor.loop import serve_frontend
 from tests.combination.clients import SCRIPT, words_of

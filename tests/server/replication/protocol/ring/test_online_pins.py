@@ -9,7 +9,7 @@ import pytest
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.server.common.placement.plan import Change, surplus_nodes
 from everwrite.server.common.placement.ring import RingNode
 from everwrite.server.common.settings.config import NodeConfig

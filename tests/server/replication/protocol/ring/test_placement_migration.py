@@ -15,8 +15,7 @@ from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import ConfigError, CorruptionError, StorageError
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.repair import exchange
-from everwrite.replica.repair.digest_rebuild import rebuild
-from everwrite.replica.repair.leaf_scan import finished, scan_portions
+from everwrite.replica.repair.leaf_scan import finished, rebuild, scan_portions
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import partitions_in
 from everwrite.server.replication.protocol.ring.placement_migration import Migrated, cancel, migrate

@@ -22,7 +22,7 @@ import trustme
 from everwrite.api.database import Database
 from everwrite.bindings.access import keep_system_resident
 from everwrite.errors import StorageError
-from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.leaf_scan import rebuild
 from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.common.settings import certs

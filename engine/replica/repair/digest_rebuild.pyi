@@ -1,3 +1,0 @@
-from everwrite.replica.store import Store
-
-def rebuild(store: Store) -> bytes: ...
