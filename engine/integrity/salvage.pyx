@@ -35,13 +35,13 @@ from everwrite.replica.log.frame_iterator cimport (
 )
 from everwrite.replica.log.frames cimport join_begin, log_pieces
 from everwrite.replica.sharding.holdings cimport FILLED, forget_key, next_purged_key
-from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.checksum cimport crc32c
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_u8, load_u64, reader_left, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES, WAL_HEADER_BYTES, WAL_PAYLOAD_LIMIT, FrameHeader, wal_load_frame
 
+from everwrite.replica.locking import Locked
 from everwrite.replica.receiving.inbound import FRAME_STATES_BYTES
 from everwrite.storage.manifest import TableInfo
 
@@ -165,13 +165,9 @@ cdef class SalvageStore(StoreMapping):
     def unpack(self):
         """Spill all packs. Where a newer head is lost, an older one's pack would hide the entries that are left."""
         cdef Keyspace keys = self.keyspace
-        cdef bytes key
         keys.pack_bytes = 0
-        for entry, _ in keys.lsm.items(bytes([SPACE_USER])):
-            if entry[0] != SPACE_USER:
-                break
-            key = entry[1:]
-            if check(keys.load(SPACE_USER, _slice(key))) and keys.head.pack.kind:
+        for _ in self._collections():
+            if keys.head.pack.kind:
                 check(spill_pack(keys, True))
                 self._put_head()
                 if keys.lsm.wants_freeze():
@@ -181,15 +177,11 @@ cdef class SalvageStore(StoreMapping):
         """Have nothing of what was purged, neither of the tables nor of the log that follows in `feed`."""
         cdef bytes key
         self.purged = absences.purged
-        with nogil:
-            self.lock()
-        try:
+        with Locked(self.keyspace):
             for key, position in self.purged.items():
                 # Of what was purged before, the tables have what came later.
                 if position >= absences.position:
                     check(forget_key(self.keyspace, _slice(key)))
-        finally:
-            self.unlock()
 
     def feed(self, bytes payload not None, uint64_t position):
         """Apply the frame of a log whose payload this is, and which stands at `position`, as far as it can be.
@@ -208,14 +200,10 @@ cdef class SalvageStore(StoreMapping):
         if frame.kind == FRAME_PIECE:
             # One that doesn't follow the one before it lies behind a hole, which the offsets of the frames show.
             return incomplete
-        with nogil:
-            self.lock()
-        try:
+        with Locked(self.keyspace):
             # Version vectors are ignored: what they say of completeness doesn't hold here.
             while (status := next_body(&frame, &body)) == 1:
                 whole &= self._feed_one(body, position, incomplete)
-        finally:
-            self.unlock()
         self.committer.checked_commit(0)
         return incomplete if whole and status == 0 else None
 
@@ -259,38 +247,25 @@ cdef class SalvageStore(StoreMapping):
         A context says of a lost element that it was removed. `may_lack` is asked for each key with elements.
         `adopt_elements` brings the contexts back.
         """
-        cdef LsmIterator* it
-        cdef Slice stored
+        cdef Keyspace keys = self.keyspace
         cdef size_t i
-        cdef int status
-        cdef bytes start = bytes([SPACE_USER])
-        cdef Slice first = _slice(start)
         self.contexts = {}
-        with nogil:
-            self.lock()
-        it = self.keyspace.lsm.iterator()
-        try:
-            if it == NULL:
-                raise MemoryError("out of memory for a scan")
-            status = self.keyspace.lsm.seek(it, first)
-            while check(status) == 1:
-                stored = self.keyspace.lsm.key(it)
-                if stored.data[0] != SPACE_USER:
-                    break
-                if check(self.keyspace.load(SPACE_USER, slice_of(stored.data + 1, stored.size - 1))) and (
-                    self.keyspace.head.collection_count
-                ):
-                    key = stored.data[1 : stored.size]
-                    if may_lack(key):
-                        self.contexts[key] = head_context_dict(&self.keyspace.head)
-                        for i in range(self.keyspace.head.size):
-                            self.keyspace.head.rows[i].context = 0
-                        self._put_head()
-                status = self.keyspace.lsm.next(it)
-        finally:
-            if it != NULL:
-                self.keyspace.lsm.iterator_free(it)
-            self.unlock()
+        with Locked(keys):
+            for key in self._collections():
+                if may_lack(key):
+                    self.contexts[key] = head_context_dict(&keys.head)
+                    for i in range(keys.head.size):
+                        keys.head.rows[i].context = 0
+                    self._put_head()
+
+    def _collections(self):
+        """Yield the user keys that have collections, each while it is loaded."""
+        for entry, _ in self.keyspace.lsm.items(bytes([SPACE_USER])):
+            if entry[0] != SPACE_USER:
+                break
+            key = entry[1:]
+            if check(self.keyspace.load(SPACE_USER, _slice(key))) and self.keyspace.head.collection_count:
+                yield key
 
     cdef int _put_head(self) except -1:
         self.keyspace.encoded.size = 0
@@ -303,7 +278,6 @@ cdef class SalvageStore(StoreMapping):
         Such a head knows of no more than the elements that are left. Returns the keys that got one. The horizon
         has spoken for rows of other heads, too, and is left behind: they get what their elements tell.
         """
-        cdef LsmIterator* it
         cdef Element element
         cdef Slice stored
         cdef Dot dot
@@ -312,26 +286,18 @@ cdef class SalvageStore(StoreMapping):
         cdef uint64_t stamp
         cdef Row* row
         cdef int kind
-        cdef int status
-        cdef bytes start = bytes([SPACE_ELEMENT])
-        cdef Slice first = _slice(start)
         found = {}
         absent = set()
         present = {}
         element_init(&element)
-        with nogil:
-            self.lock()
-        it = self.keyspace.lsm.iterator()
+        self.lock()
         try:
-            if it == NULL:
-                raise MemoryError("out of memory for a scan")
-            status = self.keyspace.lsm.seek(it, first)
-            while check(status) == 1:
-                stored = self.keyspace.lsm.key(it)
+            for entry, value in self.keyspace.lsm.items(bytes([SPACE_ELEMENT])):
+                stored = _slice(entry)
                 if stored.data[0] != SPACE_ELEMENT:
                     break
                 size = int.from_bytes(stored.data[1:5], "big") if stored.size > 5 else stored.size
-                if size + 6 <= stored.size and element_decode(&element, self.keyspace.lsm.value(it)) == Status.OK:
+                if size + 6 <= stored.size and element_decode(&element, _slice(value)) == Status.OK:
                     key = stored.data[5 : 5 + size]
                     kind = stored.data[5 + size]
                     if key not in present:
@@ -343,7 +309,6 @@ cdef class SalvageStore(StoreMapping):
                         stamp = max(element.rows[i].counter, element.rows[i].floor)
                         if not is_field_end(element.rows[i].origin):
                             self._note(found, key, kind, element.rows[i].origin, stamp)
-                status = self.keyspace.lsm.next(it)
             for key, kinds in found.items():
                 name = key
                 check(self.keyspace.load(SPACE_USER, _slice(name)))
@@ -365,8 +330,6 @@ cdef class SalvageStore(StoreMapping):
                         row.context = timestamp
                 self._put_head()
         finally:
-            if it != NULL:
-                self.keyspace.lsm.iterator_free(it)
             self.unlock()
             element_free(&element)
         return [key for key in found if key in absent]

@@ -50,6 +50,7 @@ from everwrite.crdt.selection import select_changes
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
+from everwrite.replica.locking import Locked
 from everwrite.replica.receiving.pull_ahead import needs_ahead
 from everwrite.replica.log import log_retention
 from everwrite.replica.options import choice_of, number_of, path_of
@@ -271,12 +272,8 @@ cdef class Store:
         self.close()
 
     def _open_snapshots(self):
-        with nogil:
-            self.lock()
-        try:
+        with Locked(self.keyspace):
             return list(self.snapshots)
-        finally:
-            self.unlock()
 
     def _forked(self):
         """In the child of a fork: the files are the parent's, and whoever held the locks isn't here."""
@@ -535,21 +532,13 @@ cdef class Store:
 
         Keys past their deadline count until they are removed. Cheap: the sums are kept by every write.
         """
-        with nogil:
-            self.lock()
-        try:
+        with Locked(self.keyspace):
             return leaves_root(self.keyspace.leaves)
-        finally:
-            self.unlock()
 
     def digest_leaves(self):
         """The leaves of the Merkle tree: 16,384 times 16 bytes, by the upper 14 bits of the key's position."""
-        with nogil:
-            self.lock()
-        try:
+        with Locked(self.keyspace):
             return leaves_bytes(self.keyspace.leaves)
-        finally:
-            self.unlock()
 
     def set_time(self, int64_t ms):
         """Use `ms` (Unix milliseconds) as the wall clock from now on; 0: the system's. For simulations."""

@@ -35,6 +35,7 @@ from everwrite.wal.staged_segment cimport StagedSegment
 
 from everwrite.crdt.horizons import decode_horizon
 from everwrite.errors import ReadOnlyError, StorageError
+from everwrite.replica.locking import Locked
 from everwrite.storage.overflow import overflow_of
 from everwrite.util.resources import is_disk_full
 
@@ -366,12 +367,8 @@ cdef int _log_frame(Keyspace keys, bytes frame) except -1:
 
 
 cdef object note_gap(Keyspace keys, vector):
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         keys.errors.check_usable()
         if vector:
             keys.selective = True
             log_vector(keys, FRAME_GAP, NULL, dict(vector))
-    finally:
-        keys.unlock()

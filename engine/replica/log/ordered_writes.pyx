@@ -18,6 +18,7 @@ from everwrite.util.coding cimport Reader, Slice, buffer_free, buffer_slice, get
 from everwrite.util.status cimport check
 
 from everwrite.errors import LogCutError
+from everwrite.replica.locking import Locked
 from everwrite.replica.sharding.purge import log_purge
 
 __all__ = ["OrderedWrites", "has_ledger"]
@@ -93,16 +94,13 @@ cdef class OrderedWrites:
         found = set()
         if self.keys.exported.size == 0:
             return found
-        self.keys.lock()
-        try:
+        with Locked(self.keys):
             r = reader_of(buffer_slice(&self.keys.exported))
             while reader_left(&r):
                 origin = get_u64(&r)
                 timestamp = get_u64(&r)
                 found.add((origin, timestamp, get_u64(&r)))
             buffer_free(&self.keys.exported)
-        finally:
-            self.keys.unlock()
         return found
 
     def keys_written(self, item, int bits, *, bint flushed):
@@ -203,8 +201,7 @@ cdef class OrderedWrites:
     cdef _roll_back(self, list ranges, int bits):
         cdef Keyspace keys = self.keys
         with keys.lsm.flush_lock.work:
-            self.keys.lock()
-            try:
+            with Locked(self.keys):
                 if keys.rolled_back_end > keys.log.wal.start and keys.rolled_back.bits == bits:
                     ranges += keys.rolled_back.items
                 self.superseded.append(keys.rolled_back)
@@ -214,5 +211,3 @@ cdef class OrderedWrites:
                 rebuild_memory(keys)
                 # The checkpoint makes the rollback permanent.
                 self.store.maintenance.freeze()
-            finally:
-                keys.unlock()

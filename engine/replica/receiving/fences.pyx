@@ -27,6 +27,7 @@ from everwrite.crdt.database_keys import LATE_MARK, RECORD_MARK, recorded_key
 from everwrite.crdt.need import LateWrite
 from everwrite.crdt.parts import as_body
 from everwrite.errors import Unavailable
+from everwrite.replica.locking import Locked
 
 __all__ = ["Fences", "has_passed_fence", "refuse_late_states"]
 
@@ -80,13 +81,9 @@ cdef class Fences:
         """The last such write of each origin, as a vector: beyond one `Guard.fence`, or any."""
         if not (guards := self._guards_of(key, fence)):
             return {}
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             self.keys.errors.check(self.keys.load(SPACE_USER, bytes_slice(key)))
             return self._late_rows(&self.keys.head, self.keys.key_horizon(), guards)
-        finally:
-            self.keys.unlock()
 
     def late_in(self, bytes state not None, fence=None):
         """The same of any key state, as `LateWrite`s."""

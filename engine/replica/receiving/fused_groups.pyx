@@ -15,6 +15,7 @@ from everwrite.util.status cimport check
 from everwrite.crdt.batch import encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.errors import ProtocolError
+from everwrite.replica.locking import Locked
 
 __all__ = ["fuse_groups", "note_transactions", "pulled_bytes", "waive_transactions"]
 
@@ -24,33 +25,21 @@ def note_transactions(Store store not None, need, dict positions not None):
 
     A batch that would join it before these are applied then returns `LaterTransactions`.
     """
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         store.receiver.staging.note_transactions(need.namespace_key, need.origin, positions)
-    finally:
-        store.unlock()
 
 
 def pulled_bytes(Store store not None):
     """The size of the supplied states that wait for their groups, without the largest, which no group could avoid."""
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         sizes = [len(kept[0]) for states in store.receiver.staging.kept.values() for kept in states.values()]
-    finally:
-        store.unlock()
     return sum(sizes) - max(sizes, default=0)
 
 
 def waive_transactions(Store store not None, uint64_t origin, uint64_t timestamp):
     """Let the supplied states be joined ahead of an origin's transactions up to `timestamp`."""
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         store.receiver.staging.waive_transactions(origin, timestamp)
-    finally:
-        store.unlock()
 
 
 def fuse_groups(batches, uint64_t origin, uint64_t after, uint64_t upto):

@@ -48,6 +48,7 @@ from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.need import LaterTransactions, Need
 from everwrite.crdt.parts import as_body
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, StorageError
+from everwrite.replica.locking import Locked
 from everwrite.replica.log.frames import log_basis_floor
 from everwrite.replica.receiving.whole_writes import edits_as_writes
 
@@ -184,9 +185,7 @@ cdef class BatchApplier:
             raise ProtocolError("malformed batch: a change in it can't be decoded")
         found = []
         r = reader_of(envelope.content)
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             self.keys.errors.check_usable()
             while reader_left(&r) and len(found) < limit:
                 body = get_slice(&r)
@@ -194,8 +193,6 @@ cdef class BatchApplier:
                     body = bytes_slice(lowered)
                 for need in self._group_needs(body, passed, set()):
                     found.append(need)
-        finally:
-            self.keys.unlock()
         return found[:limit]
 
     cdef _admit(self, Batch envelope, uint64_t newest):
@@ -248,9 +245,7 @@ cdef class BatchApplier:
         if not is_claim(batch):
             return False
         envelope = decode_batch(batch)
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             self.keys.errors.check_usable()
             self._admit(envelope, 0)
             if not self._beyond(envelope):
@@ -260,8 +255,6 @@ cdef class BatchApplier:
                 return True
             horizon, scope = _settled_by(envelope)
             return bool(self.settler.settle_portion(envelope.resync, horizon, scope))
-        finally:
-            self.keys.unlock()
 
     def _accept_claim(self, envelope):
         horizon, scope = _settled_by(envelope)
@@ -285,9 +278,7 @@ cdef class BatchApplier:
         self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
 
     cdef object claim(self, vector):
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             self.keys.errors.check_usable()
             raised = (
                 {origin: stamp for origin, stamp in vector.items() if vector_get(&self.keys.applied, origin) < stamp}
@@ -296,8 +287,6 @@ cdef class BatchApplier:
                 self.joins.restart()
                 self.keys.log.transactions.assume(raised)
                 log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, raised)
-        finally:
-            self.keys.unlock()
 
     # ---- groups ----
 

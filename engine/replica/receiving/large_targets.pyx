@@ -17,6 +17,7 @@ from everwrite.util.status cimport check
 
 from everwrite.crdt.need import Joining
 from everwrite.crdt.parts import as_body
+from everwrite.replica.locking import Locked
 
 SWEPT_ELEMENTS_MAX = 30_000
 """Of a key, as far as a state is joined into it in one step."""
@@ -74,16 +75,13 @@ cdef object freeing_steps(Keyspace keys, Slice group):
 
 def _free_first(Keyspace keys not None, list entry_keys not None):
     """Take a step for the first key, and drop it from the list once it is freed. Returns whether keys are left."""
-    keys.lock()
-    try:
+    with Locked(keys):
         keys.errors.check_usable()
         while entry_keys and not keys.errors.refused:
             if keys.errors.check(free_key(keys, bytes_slice(entry_keys[0]), FREED_WHILE_WAITING)):
                 return True
             del entry_keys[0]
         return False
-    finally:
-        keys.unlock()
 
 
 cdef bint sweeps_large_key(Keyspace keys, Slice state) except -1:

@@ -10,6 +10,7 @@ from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, get_slice, reader_left, reader_of
 
 from everwrite.crdt.need import Need
+from everwrite.replica.locking import Locked
 
 __all__ = ["needs_ahead"]
 
@@ -39,9 +40,7 @@ def needs_ahead(BatchApplier receiver not None, batches):
     # An edit that fits now fails if this store writes its key during the round trip. So one conflict pulls for all.
     if certain.keys().isdisjoint(edits):
         edits.clear()
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         keys.errors.check_usable()
         receiver.staging.drop_obsolete()
         for need in certain.values():
@@ -55,8 +54,6 @@ def needs_ahead(BatchApplier receiver not None, batches):
             if size <= min(room, <int64_t>SPECULATIVE_BYTES_MAX) and not keys.includes(origin, timestamp):
                 chosen.append(Need(key, origin, timestamp))
                 room -= size
-    finally:
-        keys.unlock()
     return chosen
 
 

@@ -18,6 +18,7 @@ from everwrite.util.status cimport Status, check
 from everwrite.crdt.need import Dependency, Need, Prerequisite
 from everwrite.crdt.parts import is_shared
 from everwrite.errors import ClockDriftError, ProtocolError, ReadOnlyError, StorageError, shown_key
+from everwrite.replica.locking import Locked
 from everwrite.storage import spool as spools
 from everwrite.util.resources import default_bytes, is_disk_full
 
@@ -45,13 +46,10 @@ cdef class Staging:
 
     def unfinished(self, bint joining):
         """As `Store.unfinished_transfers`. While a state is `joining`, nothing counts as idle."""
-        self.keys.lock()
-        try:
+        with Locked(self.keys):
             if not joining:
                 self.forget_idle()
             return self._unfinished()
-        finally:
-            self.keys.unlock()
 
     def _unfinished(self):
         # Negative entries are refusals of a fence, after which the sender has to start again.
@@ -204,18 +202,12 @@ cdef class Staging:
                 f"the state that the peer sent for key {shown_key(key[1:])} is malformed; nothing was applied"
             )
         if is_part(&change):
-            with nogil:
-                self.keys.lock()
-            try:
+            with Locked(self.keys):
                 whole = _take_part(self, need, given)
-            finally:
-                self.keys.unlock()
             return whole is not None and self._supply(need, whole)
         dot.origin = need.origin
         dot.timestamp = need.timestamp
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             self.keys.errors.check_usable()
             if not (full_state_covers(&change, dot) or isinstance(need, Prerequisite)):
                 raise ProtocolError(
@@ -230,8 +222,6 @@ cdef class Staging:
             if not vector_covers(&self.keys.applied, dot.origin, dot.timestamp):
                 self.keep(key, state, dot.origin, dot.timestamp)
             return True
-        finally:
-            self.keys.unlock()
 
     def keep(self, bytes key, state, origin=0, timestamp=0):
         """Keep a valid state for the group that needs it: that of the given update, if it was pulled.

@@ -25,6 +25,7 @@ from everwrite.util.status cimport Status, check
 from everwrite.crdt.need import Dependency, Joining
 from everwrite.crdt.parts import as_body
 from everwrite.errors import GapError, ProtocolError
+from everwrite.replica.locking import Locked
 from everwrite.replica.log.record_header import RecordHeader
 
 __all__ = ["apply_and_record", "has_deferred_joins", "join_deferred", "set_recording"]
@@ -60,9 +61,7 @@ def join_deferred(Store store not None):
 
 def _step_deferred(BatchApplier receiver not None):
     cdef Staging staging = receiver.staging
-    with nogil:
-        receiver.keys.lock()
-    try:
+    with Locked(receiver.keys):
         if not staging.deferred:
             return False
         receiver.keys.errors.check_usable()
@@ -78,8 +77,6 @@ def _step_deferred(BatchApplier receiver not None):
             staging.note_refusal(resync, refusal)
         del staging.deferred[0]
         return len(staging.deferred) > 0
-    finally:
-        receiver.keys.unlock()
 
 
 cdef object deferred_joins(BatchApplier receiver):

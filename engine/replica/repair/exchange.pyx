@@ -8,20 +8,22 @@ is another question, and only changes and claims answer it.
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_HEAD, Change, Part, change_parse, is_part, part_next
-from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER, Head, head_context_dict, head_decode, head_free, head_init
+from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER, head_context_dict, head_decode
 from everwrite.keys.elements cimport spell_out_context
 from everwrite.replica.receiving.decoded_batch cimport validate_batch
 from everwrite.replica.receiving.large_targets cimport set_aside_sweeps
 from everwrite.replica.repair.state_parts cimport current_state
+from everwrite.replica.receiving.staging cimport context_of
 from everwrite.replica.receiving.state_records cimport record_repair
 from everwrite.replica.store cimport Store
 from everwrite.storage.spool cimport spooled_slice
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of, slice_of
-from everwrite.util.status cimport Status, check
+from everwrite.util.status cimport check
 
 from everwrite.crdt.parts import position_of
 from everwrite.errors import ClockDriftError, ProtocolError
+from everwrite.replica.locking import Locked
 from everwrite.replica.log.frames import log_basis_floor
 
 
@@ -77,13 +79,9 @@ def raise_basis_floor(Store store not None, source not None):
 
     Returns whether the floor has risen, which is durable after `Store.commit_log`. Raises StorageError.
     """
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         store.errors.check_usable()
         return log_basis_floor(store.keyspace, source)
-    finally:
-        store.unlock()
 
 
 def keys_of(bytes body not None, size_t limit):
@@ -122,24 +120,15 @@ def join_in_steps(Store store not None):
     store.receiver.joins.in_steps = True
 
 
-cdef uint64_t _newest_of(const uint8_t* data, size_t size, uint64_t origin) noexcept nogil:
+cdef uint64_t _newest_of(Slice states, uint64_t origin) except? 0:
     """The newest timestamp of `origin` in the contexts of well-formed states."""
-    cdef Reader r = reader_of(slice_of(data, size))
-    cdef Reader parts
+    cdef Reader r = reader_of(states)
     cdef Change change
-    cdef Part part
-    cdef Head head
     cdef uint64_t newest = 0
-    cdef size_t i
-    head_init(&head)
     while reader_left(&r):
         change_parse(get_slice(&r), &change)
-        parts = reader_of(change.parts)
-        if part_next(&parts, &part) == 1 and part.tag == PART_HEAD and head_decode(&head, part.value) == Status.OK:
-            for i in range(head.size):
-                if head.rows[i].origin == origin:
-                    newest = max(newest, head.rows[i].context)
-    head_free(&head)
+        if change.parts.size and change.parts.data[0] == PART_HEAD:
+            newest = max(newest, <uint64_t>context_of(&change).get(origin, 0))
     return newest
 
 
@@ -189,11 +178,9 @@ def join_state_batch(
         status = validate_batch(True, data, size, count, &newest)
     if status < 0:
         raise ProtocolError("malformed states: one of them can't be decoded; nothing of them was joined")
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         store.errors.check_usable()
-        if _newest_of(data, size, store.keyspace.own_origin) > store.keyspace.last_timestamp():
+        if _newest_of(slice_of(data, size), store.keyspace.own_origin) > store.keyspace.last_timestamp():
             raise ProtocolError(
                 f"the states have updates of this store's own origin {store.origin:#018x} which it never made: "
                 "two stores share an origin (was the directory copied while open?); nothing of them was joined"
@@ -237,5 +224,3 @@ def join_state_batch(
                 refusals[key[1:]] = refusal
             joined += 1
         return joined, {key for key, _ in whole}, refusals
-    finally:
-        store.unlock()

@@ -25,6 +25,7 @@ import struct
 
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, TooLargeError, shown_key
+from everwrite.replica.locking import Locked
 from everwrite.replica.repair.exchange import join_state_batch
 
 cdef enum:
@@ -336,13 +337,9 @@ def join_states(Store store not None, states, conversation=None):
 
 def forget_parts(Store store not None, conversation not None):
     """Let go of the parts of a conversation that has ended early."""
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         for named in [named for named in store.receiver.staging.parts.waiting if named[0] is conversation]:
             store.receiver.staging.parts.forget(named)
-    finally:
-        store.unlock()
 
 
 # ---- what the writers of a key had seen ----

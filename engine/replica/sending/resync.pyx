@@ -23,6 +23,7 @@ from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import as_body
 from everwrite.errors import EverwriteError, ProtocolError, shown_key
+from everwrite.replica.locking import Locked
 from everwrite.replica.sending.resync_cursor import ResyncCursor, ResyncPosition
 from everwrite.replica.repair.state_parts import parts_of
 
@@ -212,12 +213,8 @@ cdef bint _lets_go(Keyspace keys, PartitionSet answered) except -1:
 
 
 def _applied_and_horizon(Keyspace keys):
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         return vector_dict(&keys.applied), keys.horizon
-    finally:
-        keys.unlock()
 
 
 def _name_resync(Keyspace keys):

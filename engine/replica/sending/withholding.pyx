@@ -25,6 +25,7 @@ from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.batch import encode_batch
 from everwrite.crdt.key_filter import NO_KEYS
+from everwrite.replica.locking import Locked
 
 __all__ = ["mark_unheld", "unheld_keys", "withhold"]
 
@@ -140,13 +141,9 @@ def mark_unheld(Store store not None, KeyFilter unheld not None):
     cdef bytes frame = bytes([FRAME_UNHELD]) + unheld.encode()
     # A compaction that collects by the former mark must not be installed afterwards.
     with keys.lsm.manifest_lock:
-        with nogil:
-            keys.lock()
-        try:
+        with Locked(keys):
             keys.errors.check_usable()
             keys.errors.check(keys.log.reserve(len(frame)))
             keys.errors.check(keys.log.logged(keys.log.wal.append(bytes_slice(frame))))
             keys.unheld, keys.marked_at = unheld or None, keys.log.wal.end
-        finally:
-            keys.unlock()
     store.committer.sync()

@@ -6,6 +6,7 @@ from everwrite.replica.sharding.relocation cimport relocate
 from everwrite.replica.store cimport Store
 
 from everwrite.replica.identity import PlacementState
+from everwrite.replica.locking import Locked
 
 
 def set_placement(Store store not None, PlacementRule rule not None, state=PlacementState.FINAL):
@@ -41,9 +42,7 @@ def switch_placement(Store store not None, PlacementRule rule not None):
 def _relocate(Store store not None, PlacementRule rule, state):
     """Switch rules under the lock. Returns whether any key has changed its leaf."""
     cdef bint switches = rule != store.keyspace.placement, moved = False
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         before = store.keyspace.placement
         moved = switches and relocate(store.keyspace, rule)
         try:
@@ -52,8 +51,6 @@ def _relocate(Store store not None, PlacementRule rule, state):
             if switches:
                 relocate(store.keyspace, before)
             raise
-    finally:
-        store.unlock()
     return moved
 
 

@@ -10,6 +10,7 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, buffer_slice, put_u8, slice_of
 from everwrite.util.status cimport Status, check
 
+from everwrite.replica.locking import Locked
 from everwrite.replica.log.updated_keys import key_page
 from everwrite.replica.repair.leaf_scan import keys_in_leaves
 
@@ -135,9 +136,7 @@ cdef class Purger:
         else:
             chosen = pending[:max(1, keys_max * LEAVES // max(1, self.keys.live_keys))]
             found = keys_in_leaves(self.keys, chosen)
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             # Else what was found may be that of a partition that is wanted again by now.
             if marked_at == self.keys.marked_at:
                 self.purge_leaves = dict.fromkeys(chosen, following is None)
@@ -145,6 +144,4 @@ cdef class Purger:
                 self.purge_keys = found
                 if not found:
                     self.purging.update(self.purge_leaves)
-        finally:
-            self.keys.unlock()
         return len(chosen)

@@ -24,6 +24,7 @@ from everwrite.util.coding cimport Slice, empty_slice
 from everwrite.util.status cimport check
 
 from everwrite.crdt.clock import covers, merge
+from everwrite.replica.locking import Locked
 from everwrite.replica.log.updated_keys import key_page
 from everwrite.replica.space.shredding import drop_keys
 
@@ -41,13 +42,9 @@ def stored_names(Store store not None, bytes start not None):
 def has_old_writes(Store store not None, bytes key not None, dict cuts not None):
     """Whether a key holds an old write, even a hidden or expired one, or is deleted and has an old TTL."""
     cdef Keyspace keys = store.keyspace
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         keys.errors.check_usable()
         return store._check(keys.load(SPACE_USER, bytes_slice(key))) > 0 and _head_is_old(keys, cuts)
-    finally:
-        keys.unlock()
 
 
 cdef bint _precedes_cut(dict cuts, uint64_t origin, uint64_t timestamp) except -1:
@@ -127,9 +124,7 @@ def drop_old_keys(Store store not None, list names not None, dict cuts not None)
     """Drop, from this store alone, those of the keys that have only old writes. Returns their names."""
     cdef Keyspace keys = store.keyspace
     dropped = []
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         keys.errors.check_usable()
         for name in names:
             if store._check(keys.load(SPACE_USER, bytes_slice(<bytes?>name))):
@@ -137,8 +132,6 @@ def drop_old_keys(Store store not None, list names not None, dict cuts not None)
                 if all([_precedes_cut(cuts, origin, timestamp) for origin, timestamp in context.items()]):
                     dropped.append(name)
         drop_keys(store, dropped)
-    finally:
-        keys.unlock()
     if dropped:
         store.commit_log()
     return dropped
@@ -152,9 +145,7 @@ def purge_tombstones(Store store not None, list names not None, uint64_t until):
     """
     cdef Keyspace keys = store.keyspace
     needed, settled, newer = {}, [], []
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         keys.errors.check_usable()
         for name in names:
             if not store._check(keys.load(SPACE_USER, bytes_slice(<bytes?>name))):
@@ -168,8 +159,6 @@ def purge_tombstones(Store store not None, list names not None, uint64_t until):
             else:
                 needed = merge(needed, context)
         drop_keys(store, settled)
-    finally:
-        keys.unlock()
     if settled:
         store.commit_log()
     return needed, newer

@@ -32,6 +32,7 @@ from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, check
 
 from everwrite.replica.checkpoint import flushed_horizon
+from everwrite.replica.locking import Locked
 
 cdef enum GarbageSampling:
     GARBAGE_SAMPLES = 256                # a standard error of at most 3% of the tables
@@ -113,12 +114,8 @@ cdef TableView _garbage_view(Keyspace keys, bint flushed):
 
 
 def _horizon_after_flush(Keyspace keys):
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         return keys.horizon, current_holders(keys), leaf_set_bytes(&keys.unfilled) if keys.selective else b""
-    finally:
-        keys.unlock()
 
 
 cdef int _open_whole_file(TableView view, size_t place, Merge* file, SearchKey* start) except -1:

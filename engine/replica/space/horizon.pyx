@@ -28,6 +28,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status, fault_corrupt
 
 from everwrite.crdt.horizons import is_within
+from everwrite.replica.locking import Locked
 
 
 cdef enum SettleLimit:
@@ -36,9 +37,7 @@ cdef enum SettleLimit:
 
 
 cdef object raise_horizon(Keyspace keys, horizon, holders, bytes scope):
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         keys.errors.check_usable()
         held = keys.horizon.common
         dots = {origin: stamp for origin, stamp in horizon.items() if stamp > held.get(origin, 0)}
@@ -53,8 +52,6 @@ cdef object raise_horizon(Keyspace keys, horizon, holders, bytes scope):
                 elif name in keys.held_by:
                     held_by[name] = keys.held_by[name]
             keys.held_by = held_by
-    finally:
-        keys.unlock()
 
 
 cdef class Settling:

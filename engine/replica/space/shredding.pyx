@@ -11,6 +11,7 @@ from everwrite.util.arguments cimport bytes_slice
 import os
 from functools import partial
 
+from everwrite.replica.locking import Locked
 from everwrite.replica.log.updated_keys import key_page
 from everwrite.replica.sharding.purge import log_purge
 from everwrite.replica.space.garbage import has_garbage_of
@@ -28,9 +29,7 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
     """
     cdef Keyspace keys = store.keyspace
     dropped, kept = [], 0
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         names, following = key_page(keys, start, SHRED_SCANNED_KEYS)
         for name in names:
             if not chosen.has(bytes_slice(name)):
@@ -41,8 +40,6 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
             else:
                 dropped.append(name)
         log_purge(keys, dropped)
-    finally:
-        keys.unlock()
     if dropped:
         store.commit_log()
     return following, len(dropped), kept

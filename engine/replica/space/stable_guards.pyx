@@ -16,6 +16,8 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, fault_corrupt
 
+from everwrite.replica.locking import Locked
+
 import msgpack
 
 cdef enum StableGuardLayout:
@@ -38,14 +40,10 @@ cdef class StableGuards:
 
     cdef trust(self, store_ids):
         origins = {store_id << 16: 1 for store_id in store_ids}
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             self.members.size = self.stable.size = 0
             self.scoped, self.taken = Horizon(), {}
             vector_load(&self.members, origins)
-        finally:
-            self.keys.unlock()
 
     cdef bytes lowered(self, Slice group):
         cdef Keyspace keys = self.keys
