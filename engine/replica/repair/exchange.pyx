@@ -62,7 +62,7 @@ def collect_states(Store store not None, list keys, size_t limit, bint of_system
         large = state is not None and not isinstance(state, bytes)
         if state is not None:
             size += 0 if large else len(state)
-            if states and (large or size > limit):
+            if looked and (large or size > limit):
                 break
             states.append(state)
         looked += 1

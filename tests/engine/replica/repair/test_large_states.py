@@ -16,8 +16,9 @@ from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
 from everwrite.errors import GapError, ReadOnlyError
 from everwrite.reconcile import Initiator, Responder
-from everwrite.replica.repair.leaf_scan import rebuild
+from everwrite.replica.repair.leaf_scan import finished, rebuild
 from everwrite.replica.repair.state_parts import StateParts
+from everwrite.replica.repair.state_stream import StateStream
 from everwrite.replica.sending.resync_cursor import ResyncCursor
 from tests.support.kinds import SAMPLES
 from tests.support.native import MemoryFiles, WatchedFiles
@@ -71,6 +72,18 @@ def test_parts_join_as_the_whole_state_does_and_ignore_later_writes(kind):
     assert max(map(len, parts)) < 4000
     assert one.key_state(b"\2" + KEY) == twin.key_state(b"\2" + KEY)
     assert one.digest_leaves() == rebuild(one) == twin.digest_leaves()
+
+
+def test_a_stream_sends_a_large_state_once_after_absent_keys():
+    def batches(keys):
+        stream, sent = StateStream(with_large_set(), 1000), []
+        while keys:
+            batch, taken = finished(stream.collect(keys))
+            sent += [batch] if batch else []
+            keys = keys[taken:]
+        return sent
+
+    assert len(batches([b"absent", b"absent too", KEY])) == len(batches([KEY])) > 1
 
 
 def test_parts_of_a_committed_view_outlive_it():
