@@ -6,7 +6,6 @@ goes on with the old one.
 """
 
 import os
-import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain
@@ -15,7 +14,7 @@ from pathlib import Path
 import msgpack
 
 from everwrite.bindings.frozen import FrozenStore
-from everwrite.errors import BackupError, CorruptionError, StorageError, newer_format
+from everwrite.errors import BackupError, CorruptionError, StorageError
 from everwrite.fs.copying import checksum_file, copy_file
 from everwrite.fs.files import Files, PosixFiles
 from everwrite.integrity.inspection import check_table, place, table_name
@@ -26,7 +25,7 @@ from everwrite.replica.identity import Identity, decode_identity, encode_identit
 from everwrite.replica.options import path_of
 from everwrite.replica.store import Store
 from everwrite.storage import manifest as manifests
-from everwrite.util.checksum import checksum
+from everwrite.util.framed_file import HEADER_BYTES, framed, unframed
 from everwrite.wal.recovery import open_log
 
 __all__ = [
@@ -44,7 +43,6 @@ __all__ = [
 MARKER = "BACKUP"
 _MAGIC = b"EWRTBKUP"
 _VERSION = 1
-_HEADER = struct.Struct("<8sII")
 _PLACE = "backup"
 _FOLDERS = ("tables", "wal")
 _ALL_FOLDERS = (*_FOLDERS, *JOURNAL_DIRECTORIES)
@@ -72,21 +70,12 @@ class BackupInfo:
 def encode_marker(info: BackupInfo) -> bytes:
     """Magic, version, checksum, then a msgpack array."""
     names = [[name, size, crc] for name, (size, crc) in sorted(info.files.items())]
-    payload: bytes = msgpack.packb([info.moment_ms, info.origin, names])
-    start = _MAGIC + struct.pack("<I", _VERSION)
-    return start + struct.pack("<I", checksum(payload, checksum(start))) + payload
+    return framed(_MAGIC, _VERSION, msgpack.packb([info.moment_ms, info.origin, names]))
 
 
 def decode_marker(data: bytes, path: str) -> BackupInfo:
     """Raises CorruptionError or FormatError, naming `path`."""
-    if len(data) < _HEADER.size or data[:8] != _MAGIC:
-        raise CorruptionError(f"{path}: not a backup's marker (damaged at byte offset 0)", path=path)
-    _, version, expected = _HEADER.unpack_from(data)
-    payload = data[_HEADER.size :]
-    if checksum(payload, checksum(data[:12])) != expected:
-        raise CorruptionError(f"{path}: checksum mismatch at byte offset 12: use another backup", path=path, offset=12)
-    if version != _VERSION:
-        raise newer_format(path, f"a backup of format version {version}")
+    payload = unframed(data, _MAGIC, _VERSION, path, "a backup's marker", "use another backup")
     try:
         moment_ms, origin, names = msgpack.unpackb(payload)
         files = {name: (size, crc) for name, size, crc in names}
@@ -95,7 +84,7 @@ def decode_marker(data: bytes, path: str) -> BackupInfo:
     except ValueError, TypeError:
         valid = False
     if not valid:
-        raise CorruptionError(f"{path}: cannot be decoded: use another backup", path=path, offset=_HEADER.size)
+        raise CorruptionError(f"{path}: cannot be decoded: use another backup", path=path, offset=HEADER_BYTES)
     for name in files:
         if {"", ".."} & set(name.split("/")):
             raise CorruptionError(f"{path}: lists the file {name!r}, which is outside the backup", path=path)

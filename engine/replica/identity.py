@@ -6,15 +6,14 @@ the assumptions about disks.
 
 import enum
 import os
-import struct
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 import msgpack
 
-from everwrite.errors import CorruptionError, newer_format
 from everwrite.util.checksum import checksum
+from everwrite.util.framed_file import framed, unframed
 
 __all__ = [
     "INCARNATION_MAX",
@@ -40,7 +39,6 @@ __all__ = [
 _MAGIC = b"EWRTIDNT"
 # Version 2 adds the placement rule. It is written only if needed, and keeps 0.1.0 from misplacing the store's keys.
 _VERSION = 2
-_HEADER = struct.Struct("<8sII")
 _FIELDS = ("store_id", "incarnation", "clean", "log_end", "clock", "clock_bound_ms", "place", "log_id")
 INCARNATION_MAX = 0xFFFF
 # More slots make a clash after a rollback rarer, and skip more incarnations. Only the lower half has slots.
@@ -124,22 +122,12 @@ def encode_identity(identity: Identity) -> bytes:
     placement = [identity.placement, int(identity.placement_state)]
     extra = placement if any(placement) else []
     payload: bytes = msgpack.packb([*(getattr(identity, name) for name in _FIELDS), *extra])
-    start = _MAGIC + struct.pack("<I", _VERSION if extra else 1)
-    return start + struct.pack("<I", checksum(payload, checksum(start))) + payload
+    return framed(_MAGIC, _VERSION if extra else 1, payload)
 
 
 def decode_identity(data: bytes, path: str) -> Identity:
     """Raises CorruptionError or FormatError, naming `path`."""
-    if len(data) < _HEADER.size or data[:8] != _MAGIC:
-        raise CorruptionError(f"{path}: not an identity file (damaged at byte offset 0)", path=path)
-    _, version, expected = _HEADER.unpack_from(data)
-    payload = data[_HEADER.size :]
-    if checksum(payload, checksum(data[:12])) != expected:
-        raise CorruptionError(
-            f"{path}: checksum mismatch at byte offset 12: restore the file from a backup", path=path, offset=12
-        )
-    if not 1 <= version <= _VERSION:
-        raise newer_format(path, f"an identity of format version {version}")
+    payload = unframed(data, _MAGIC, _VERSION, path, "an identity file", "restore the file from a backup")
     identity = Identity(*msgpack.unpackb(payload))
     return identity._replace(placement_state=PlacementState(identity.placement_state))
 

@@ -3,27 +3,29 @@
 Each is stored twice, because no peer can give a node its votes back (Alagappan et al., FAST 2018).
 """
 
-import struct
 import threading
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 import msgspec
 
-from everwrite.errors import CorruptionError, StorageError, newer_format
+from everwrite.errors import StorageError, newer_format
 from everwrite.fs.files import Files, PosixFiles
 from everwrite.integrity.node_state import mirror_name
 from everwrite.server.common.placement.ring import Ring
 from everwrite.storage.checked_table import is_damage
-from everwrite.util.checksum import checksum
+from everwrite.util.framed_file import HEADER_BYTES, framed, unframed
 
 __all__ = ["RingFile", "decode_rings", "encode_rings"]
 
 _MAGIC: Final = b"EWRTRING"
 # The newest format version by file name, where it is not 1.
 _VERSIONS: Final = {"features": 2}
-_HEADER: Final = struct.Struct("<8sII")
+_ADVICE: Final = (
+    "replace this node by one with an empty data directory (everwrite ring apply --replace), because its consensus "
+    "votes are lost"
+)
 # By path: a scrub must not write an older content over a concurrent save.
 _LOCKS: Final[dict[Path, threading.RLock]] = {}
 
@@ -56,8 +58,8 @@ class RingFile:
 
         Raises FormatError, and CorruptionError or StorageError if neither copy can be read.
         """
-        framed = self._load_framed()
-        return None if framed is None else framed[_HEADER.size :]
+        data = self._load_framed()
+        return None if data is None else data[HEADER_BYTES:]
 
     def _load_framed(self) -> bytes | None:
         for path in (self.path, self.mirror):
@@ -71,11 +73,11 @@ class RingFile:
         Raises ReadOnlyError when the disk is full, StorageError when it fails otherwise.
         """
         with self._lock:
-            self._files.replace_file(self.path, _framed(data, version))
+            self._files.replace_file(self.path, framed(_MAGIC, version, data))
             if not self._mirrored:
                 return
             try:
-                self._files.replace_file(self.mirror, _framed(data, version))
+                self._files.replace_file(self.mirror, framed(_MAGIC, version, data))
             except StorageError:
                 # The save has happened, so an older mirror must not stay. The next scrub writes it again.
                 if self._files.exists(self.mirror):
@@ -110,26 +112,5 @@ class RingFile:
         if not self._files.exists(path):
             return None
         data = self._files.read_file(path)
-        if len(data) < _HEADER.size or data[:8] != _MAGIC:
-            _damaged(path, "not a file about rings", 0)
-        _, version, expected = _HEADER.unpack_from(data)
-        payload = data[_HEADER.size :]
-        if checksum(payload, checksum(data[:12])) != expected:
-            _damaged(path, "checksum mismatch", 12)
-        if not 1 <= version <= _VERSIONS.get(self.path.name, 1):
-            raise newer_format(path, f"format version {version}")
+        unframed(data, _MAGIC, _VERSIONS.get(self.path.name, 1), str(path), "a state file", _ADVICE)
         return data
-
-
-def _framed(data: bytes, version: int) -> bytes:
-    start = _HEADER.pack(_MAGIC, version, 0)[:12]
-    return start + struct.pack("<I", checksum(data, checksum(start))) + data
-
-
-def _damaged(path: Path, what: str, offset: int) -> NoReturn:
-    raise CorruptionError(
-        f"{path}: {what} (damaged at byte offset {offset}): replace this node by one with an empty data "
-        "directory (everwrite ring apply --replace), because its consensus votes are lost",
-        path=str(path),
-        offset=offset,
-    )
