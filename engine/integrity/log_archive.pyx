@@ -191,11 +191,7 @@ cdef class Replay:
             upto = self.cut
         if found < 0 or not FRAME_CHANGES <= frame.kind <= FRAME_LAST:
             raise self._damaged()
-        if frame.kind != FRAME_JOIN:
-            while next_body(&frame, &body) == 1:
-                self._change(body, upto)
-            return 0
-        with room_for(self.keys, <object>self.pieces.spool):
+        with room_for(self.keys, <object>self.pieces.spool if frame.kind == FRAME_JOIN else b""):
             while next_body(&frame, &body) == 1:
                 self._change(body, upto)
         return 0

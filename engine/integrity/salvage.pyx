@@ -36,6 +36,7 @@ from everwrite.replica.log.frame_iterator cimport (
 from everwrite.replica.log.frames cimport join_begin, log_pieces
 from everwrite.replica.sharding.holdings cimport FILLED, forget_key, next_purged_key
 from everwrite.storage.table_writer cimport TableWriter
+from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.checksum cimport crc32c
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_u8, load_u64, reader_left, reader_of, slice_of
 from everwrite.util.status cimport Status, check
@@ -44,10 +45,6 @@ from everwrite.wal.format cimport WAL_FRAME_BYTES, WAL_HEADER_BYTES, WAL_PAYLOAD
 from everwrite.replica.locking import Locked
 from everwrite.replica.receiving.inbound import FRAME_STATES_BYTES
 from everwrite.storage.manifest import TableInfo
-
-
-cdef inline Slice _slice(bytes data):
-    return slice_of(<const uint8_t*>data, len(data))
 
 
 cdef bint _is_whole(const uint8_t* data, size_t size, size_t at, uint64_t start, FrameHeader* frame) noexcept nogil:
@@ -95,7 +92,7 @@ def write_table(Files files not None, str path, uint64_t number, tuple flushes, 
     for key, value in entries:
         name = key
         text = b"" if value is None else value
-        check(writer.add(_slice(name), _slice(text), value is None))
+        check(writer.add(bytes_slice(name), bytes_slice(text), value is None))
     if writer.entries == 0:
         files.remove(path)
         return None
@@ -117,7 +114,7 @@ class Absences:
 
     def feed(self, position, bytes payload not None):
         """Take in the frame at this position of the log; one that is about something else says nothing."""
-        cdef Reader r = reader_of(_slice(payload))
+        cdef Reader r = reader_of(bytes_slice(payload))
         cdef Slice key
         cdef int kind = get_u8(&r)
         if kind == FRAME_PURGE:
@@ -181,7 +178,7 @@ cdef class SalvageStore(StoreMapping):
             for key, position in self.purged.items():
                 # Of what was purged before, the tables have what came later.
                 if position >= absences.position:
-                    check(forget_key(self.keyspace, _slice(key)))
+                    check(forget_key(self.keyspace, bytes_slice(key)))
 
     def feed(self, bytes payload not None, uint64_t position):
         """Apply the frame of a log whose payload this is, and which stands at `position`, as far as it can be.
@@ -190,7 +187,7 @@ cdef class SalvageStore(StoreMapping):
         the same: its own part is right, but the key may lack others. Returns the keys of such changes, and
         None when the frame can't be decoded.
         """
-        cdef LogFrame frame = open_frame(_slice(payload))
+        cdef LogFrame frame = open_frame(bytes_slice(payload))
         cdef Slice body
         cdef int status = assemble_frame(&frame, &self.pieces, self.keyspace.lsm)
         cdef bint whole = status == Status.OK
@@ -264,7 +261,7 @@ cdef class SalvageStore(StoreMapping):
             if entry[0] != SPACE_USER:
                 break
             key = entry[1:]
-            if check(self.keyspace.load(SPACE_USER, _slice(key))) and self.keyspace.head.collection_count:
+            if check(self.keyspace.load(SPACE_USER, bytes_slice(key))) and self.keyspace.head.collection_count:
                 yield key
 
     cdef int _put_head(self) except -1:
@@ -293,11 +290,11 @@ cdef class SalvageStore(StoreMapping):
         self.lock()
         try:
             for entry, value in self.keyspace.lsm.items(bytes([SPACE_ELEMENT])):
-                stored = _slice(entry)
+                stored = bytes_slice(entry)
                 if stored.data[0] != SPACE_ELEMENT:
                     break
                 size = int.from_bytes(stored.data[1:5], "big") if stored.size > 5 else stored.size
-                if size + 6 <= stored.size and element_decode(&element, _slice(value)) == Status.OK:
+                if size + 6 <= stored.size and element_decode(&element, bytes_slice(value)) == Status.OK:
                     key = stored.data[5 : 5 + size]
                     kind = stored.data[5 + size]
                     if key not in present:
@@ -311,7 +308,7 @@ cdef class SalvageStore(StoreMapping):
                             self._note(found, key, kind, element.rows[i].origin, stamp)
             for key, kinds in found.items():
                 name = key
-                check(self.keyspace.load(SPACE_USER, _slice(name)))
+                check(self.keyspace.load(SPACE_USER, bytes_slice(name)))
                 for each, dots in kinds.items():
                     for origin, timestamp in dots.items():
                         dot.origin = origin
@@ -321,7 +318,7 @@ cdef class SalvageStore(StoreMapping):
                 self._put_head()
             for key, held in self.contexts.items():
                 name = key
-                check(self.keyspace.load(SPACE_USER, _slice(name)))
+                check(self.keyspace.load(SPACE_USER, bytes_slice(name)))
                 for origin, timestamp in held.items():
                     row = head_row(&self.keyspace.head, origin)
                     if row == NULL:

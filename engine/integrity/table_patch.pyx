@@ -38,6 +38,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
 
+from everwrite.replica.locking import Locked
 from everwrite.replica.log.frames import room_for
 from everwrite.storage import manifest as manifests
 
@@ -350,17 +351,9 @@ cdef class LiveTables:
     @contextmanager
     def locked(self):
         """Within `unchanged`: also hold back rollbacks, reads and writes."""
-        with self.lsm.flush_lock.work, self.lsm.manifest_lock:
-            self._lock()
-            try:
-                self.store.errors.check_usable()
-                yield
-            finally:
-                self.store.unlock()
-
-    cdef void _lock(self) noexcept:
-        with nogil:
-            self.store.lock()
+        with self.lsm.flush_lock.work, self.lsm.manifest_lock, Locked(self.store.keyspace):
+            self.store.errors.check_usable()
+            yield
 
     def install(self, manifest, uint64_t clock, dict positions not None):
         """Within `locked`: switch to the tables of `manifest`, and replay the log. An error fails the store.

@@ -32,17 +32,13 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change
 from everwrite.replica.sharding.holdings cimport forget_key
 from everwrite.replica.store cimport Store
-from everwrite.storage.lsm cimport LsmIterator
+from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of, slice_of,
 )
 from everwrite.util.status cimport check
 
 from everwrite.errors import ClosedError, CorruptionError, shown_key
-
-
-cdef inline Slice _slice(bytes data):
-    return slice_of(<const uint8_t*>data, len(data))
 
 
 cdef class Restamper:
@@ -144,26 +140,16 @@ cdef class Restamper:
     # ---- finding and replacing keys ----
 
     cdef list _find_affected(self):
-        cdef LsmIterator* it = self.keys.lsm.iterator()
-        cdef Slice key
-        cdef int status
+        cdef bytes key
         # Garbage collection drops the rows that the horizon covers, so a head may not show what its elements hold.
         cdef bint future_horizon = max(self.keys.horizon.highest.values(), default=0) > self.cutoff
-        if it == NULL:
-            raise MemoryError("out of memory for a scan")
         found = []
-        try:
-            status = self.keys.lsm.seek(it, _slice(b""))
-            while check(status) == 1:
-                key = self.keys.lsm.key(it)
-                if key.data[0] > SPACE_USER:
-                    break
-                check(self.keys.load(key.data[0], slice_of(key.data + 1, key.size - 1)))
-                if _newest_in(&self.keys.head) > self.cutoff or (future_horizon and self.keys.head.collection_count):
-                    found.append(key.data[: key.size])
-                status = self.keys.lsm.next(it)
-        finally:
-            self.keys.lsm.iterator_free(it)
+        for key, _ in self.keys.lsm.items():
+            if key[0] > SPACE_USER:
+                break
+            check(self.keys.load(key[0], slice_of(<const uint8_t*>key + 1, len(key) - 1)))
+            if _newest_in(&self.keys.head) > self.cutoff or (future_horizon and self.keys.head.collection_count):
+                found.append(key)
         return found
 
     cdef int _replace(self, bytes key) except -1:
@@ -180,7 +166,7 @@ cdef class Restamper:
         if key[0] == SPACE_USER:
             check(forget_key(self.keys, slice_of(<const uint8_t*>key + 1, len(key) - 1)))
         else:
-            check(self.keys.lsm.remove(_slice(key)))
+            check(self.keys.lsm.remove(bytes_slice(key)))
         # With the horizon, the join would take the missing key for a deleted one.
         self.keys.horizon = Horizon()
         status = apply_change(self.keys, buffer_slice(&self.after))
@@ -244,7 +230,7 @@ cdef class Restamper:
         if key[0] == SPACE_SYSTEM:
             for old, new in self.new_origins.items():
                 new_key = new_key.replace(b"%016x" % old, b"%016x" % new)
-        check(put_change(&self.after, CHANGE_FULL_STATE, none, 0, _slice(new_key)))
+        check(put_change(&self.after, CHANGE_FULL_STATE, none, 0, bytes_slice(new_key)))
         parts = reader_of(change.parts)
         while check(part_next(&parts, &part)):
             self.encoded.size = 0
@@ -259,7 +245,7 @@ cdef class Restamper:
                 self._element(kind, part.value)
                 name = prefix + (<DataType>DATA_TYPES[<int>kind]).restamped_name(name[len(prefix) :], self)
                 check(put_u8(&self.after, PART_ELEMENT_STATE) | put_u8(&self.after, <uint8_t>part.kind))
-                check(put_slice(&self.after, _slice(name)))
+                check(put_slice(&self.after, bytes_slice(name)))
             check(put_slice(&self.after, buffer_slice(&self.encoded)))
         return 0
 
@@ -274,10 +260,10 @@ cdef class Restamper:
             head.rank, head.overwritten = self.timestamp(0, head.rank), self.timestamp(0, head.overwritten)
             if system and not head.tombstone:
                 value = self._system_value(head.value.data[: head.value.size])
-                head.value = _slice(value)
+                head.value = bytes_slice(value)
         if head.has_expiry:
-            if head.deadline and head.expiry_dot.timestamp > self.cutoff and self.replacements is not None:
-                head.deadline = self.new_deadline(head.expiry_dot.timestamp, head.deadline)
+            if head.deadline:
+                head.deadline = self.deadline(head.expiry_dot.timestamp, head.deadline)
             self._dot(&head.expiry_dot)
         for i in range(head.ttl_count):
             self._ttl_write(&head.ttls[i])
@@ -316,7 +302,7 @@ cdef class Restamper:
             write = &self.element.dots[i]
             if (value := (<DataType>DATA_TYPES[kind]).restamped_value(write, self)) is not None:
                 values.append(value)
-                write.value = _slice(value)
+                write.value = bytes_slice(value)
             self._dot(&write.dot)
         self._rows(self.element.rows, self.element.row_count, False)
         return check(element_encode(&self.element, &self.encoded))
@@ -331,7 +317,7 @@ cdef class Restamper:
         cdef Segment segment
         cdef size_t at = 0
         pieces = []
-        while check(segment_next(_slice(name), at, &segment)):
+        while check(segment_next(bytes_slice(name), at, &segment)):
             opened = <object>self.timestamp(segment.origin, segment.opened)
             since = <object>self.timestamp(segment.origin, segment.timestamp) - opened
             pieces += [

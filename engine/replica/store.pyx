@@ -452,21 +452,15 @@ cdef class Store:
 
     def applied_dict(self):
         """The applied vector as a new dict of origin to timestamp."""
-        with nogil:
-            self.lock()
-        held = vector_dict(&self.keyspace.applied)
-        self.unlock()
-        return held
+        with Locked(self.keyspace):
+            return vector_dict(&self.keyspace.applied)
 
     @property
     def durable_applied(self):
         """The applied vector as far as it is known to be on the device (dict of origin to timestamp)."""
-        cdef uint64_t end
-        with nogil:
-            self.lock()
+        with Locked(self.keyspace):
             end = self.log.wal.end
-        held = vector_dict(&self.keyspace.applied)
-        self.unlock()
+            held = vector_dict(&self.keyspace.applied)
         if self.log.wal.durable >= end:
             self.maintenance.durable_vector = held
         return dict(self.maintenance.durable_vector)
@@ -495,17 +489,14 @@ cdef class Store:
         """The newest write of a system register: (origin, timestamp, value), or None."""
         cdef Slice key = bytes_slice(name)
         cdef int status
-        with nogil:
-            self.lock()
-            status = Status.ERR_FAILED if self.errors.failed else self.keyspace.load(SPACE_SYSTEM, key)
-        try:
+        with Locked(self.keyspace):
+            with nogil:
+                status = Status.ERR_FAILED if self.errors.failed else self.keyspace.load(SPACE_SYSTEM, key)
             self._check(status)
             if status == 1 and self.keyspace.head.has_register and not self.keyspace.head.tombstone:
                 dot = self.keyspace.head.dot
                 return dot.origin, dot.timestamp, slice_bytes(self.keyspace.head.value)
             return None
-        finally:
-            self.unlock()
 
     @property
     def newest_timestamp(self):

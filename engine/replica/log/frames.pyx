@@ -341,7 +341,7 @@ cdef int log_horizon(Keyspace keys, Horizon horizon) except -1:
     cdef Horizon raised = keys.horizon | horizon
     head[0] = FRAME_HORIZON
     cdef size_t size = 1 + store_varint(head + 1, horizon.base.size)
-    _log_frame(keys, head[:size] + horizon.encode())
+    log_frame(keys, head[:size] + horizon.encode())
     keys.horizon = raised
     return 0
 
@@ -354,16 +354,16 @@ def log_basis_floor(Keyspace keys not None, Horizon source not None):
     cdef uint64_t floor = max(source.highest.values(), default=0)
     if floor <= keys.policies_since or keys.horizon | source == keys.horizon or keys.clock.observe(floor) < 0:
         return False
-    _log_frame(keys, struct.pack("<BBQ", FRAME_HORIZON, 0, floor))
+    log_frame(keys, struct.pack("<BBQ", FRAME_HORIZON, 0, floor))
     keys.policies_since = floor
     return True
 
 
-cdef int _log_frame(Keyspace keys, bytes frame) except -1:
+def log_frame(Keyspace keys not None, bytes frame not None):
+    """Append a frame to the log. Needs the lock. Raises StorageError."""
+    keys.errors.check_usable()
     keys.errors.check(keys.log.reserve(len(frame)))
-    if keys.log.wal.append(bytes_slice(frame)):
-        keys.errors.check(keys.errors.fail(Status.ERR_MEMORY))
-    return 0
+    keys.errors.check(keys.log.logged(keys.log.wal.append(bytes_slice(frame))))
 
 
 cdef object note_gap(Keyspace keys, vector):

@@ -23,6 +23,7 @@ from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.need import Dependency
 from everwrite.errors import ProtocolError
+from everwrite.replica.locking import Locked
 
 cdef enum:
     FLOOR_RECORD_BYTES = 24  # a dot and a total
@@ -143,9 +144,7 @@ cdef dict positions_of_transactions(Keyspace keys, states):
     cdef bytes state
     cdef uint64_t origin, timestamp
     cdef dict positions = {}
-    with nogil:
-        keys.lock()
-    try:
+    with Locked(keys):
         if states is None:
             return vector_dict(&keys.log.transactions.newest)
         for state in states:
@@ -159,5 +158,3 @@ cdef dict positions_of_transactions(Keyspace keys, states):
                 if timestamp > positions.get(origin, 0):
                     positions[origin] = timestamp
         return positions
-    finally:
-        keys.unlock()

@@ -225,17 +225,12 @@ cdef object _add_positions(Store store, const Item* item, dict positions):
 cdef bint _answer_by_positions(Store store, const Item* item, dict positions) except -1:
     """Whether positions do for the item's key, which were added then."""
     cdef int status
-    cdef bint large
-    with nogil:
-        store.lock()
-        status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, item.key)
-    try:
-        large = status >= 0 and _is_large(store)
-        if large:
+    with Locked(store.keyspace):
+        with nogil:
+            status = store.errors.failed or store.keyspace.load(SPACE_USER, item.key)
+        store._check(status)
+        if large := _is_large(store):
             _add_positions(store, item, positions)
-    finally:
-        store.unlock()
-    store._check(status)
     return large
 
 
@@ -409,15 +404,12 @@ def seen_by_writers(Store store not None, keys):
     positions = {}
     for key in keys:
         name = slice_of(<const uint8_t*><bytes>key, len(key))
-        with nogil:
-            store.lock()
-            status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
-        try:
+        with Locked(store.keyspace):
+            with nogil:
+                status = store.errors.failed or store.keyspace.load(SPACE_USER, name)
             for i in range(store.keyspace.head.size if status > 0 else 0):
                 row = &store.keyspace.head.rows[i]
                 if row.seen and not vector_covers(&store.keyspace.horizon.base, row.origin, row.seen):
                     positions[row.origin] = max(positions.get(row.origin, 0), row.seen)
-        finally:
-            store.unlock()
         store._check(status)
     return positions

@@ -15,13 +15,13 @@ from everwrite.crdt.clock cimport (
     Dot, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load, vector_raise,
 )
 from everwrite.crdt.partitions cimport partition_set
-from everwrite.crdt.state cimport Head, head_context_dict
 from everwrite.keys.changes.change_log cimport FRAME_CLAIM, FRAME_GAP, FRAME_RECORD
-from everwrite.keys.elements cimport encode_state
 from everwrite.replica.log.foreign_ranges cimport ForeignRange, foreign_after
 from everwrite.replica.log.frame_iterator cimport LogFrame, changes_in, next_body, next_change, next_dot, open_frame
 from everwrite.replica.log.log_reader cimport LogReader
 from everwrite.replica.receiving.dependencies cimport positions_of_transactions
+from everwrite.replica.receiving.staging cimport context_of
+from everwrite.replica.repair.state_parts cimport current_state
 from everwrite.replica.sending.recent_batches cimport RecentBatch
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -366,40 +366,22 @@ cdef class Stream:
 
         Returns how many states that were: none when one that went before reaches far enough.
         """
-        cdef Dot none
-        cdef Head* head
-        cdef Buffer state
-        cdef int status
+        cdef Change whole
         key = change.key.data[: change.key.size]
         shown = self.shown.get(key)
         if shown is not None and all(shown.get(origin, 0) >= stamp for origin, stamp in _guards(change)):
             return 0
-        none.origin = none.timestamp = 0
-        buffer_init(&state)
-        try:
-            with nogil:
-                self.store.lock()
-                status = self.store.keyspace.load(
-                    change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1)
-                )
-                if status >= 0:
-                    status = encode_state(self.store.keyspace, &state, none)
-            head = &self.store.keyspace.head
-            context = head_context_dict(head)
-            self.store.unlock()
-            check(status)
-            parts = split_state(state.data[: state.size])
-            if len(parts) == 1 and put_slice(group, buffer_slice(&state)) != 0:
-                raise MemoryError("out of memory for a stream")
-        finally:
-            buffer_free(&state)
+        state = current_state(self.store.keyspace, key, False, False)
+        check(change_parse(bytes_slice(state), &whole))
+        if len(parts := split_state(state)) == 1:
+            check(put_slice(group, bytes_slice(state)))
         self.pushed = True
         if len(parts) > 1:
             # Each is a group, in as many batches as it takes: the receiver keeps the state for the group that follows.
             self.waiting += [(as_body([part]), 1) for part in parts]
             self.holding = True
         self.shown.pop(key, None)
-        self.shown[key] = context
+        self.shown[key] = context_of(&whole)
         if len(self.shown) > SHOWN_MAX:
             del self.shown[next(iter(self.shown))]
         return len(parts) == 1

@@ -16,7 +16,7 @@ from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.keys.changes.change_log cimport FRAME_UNHELD
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
-from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, put_u8, reader_left, reader_of,
     slice_of,
@@ -26,6 +26,7 @@ from everwrite.util.status cimport Status, check
 from everwrite.crdt.batch import encode_batch
 from everwrite.crdt.key_filter import NO_KEYS
 from everwrite.replica.locking import Locked
+from everwrite.replica.log.frames import log_frame
 
 __all__ = ["mark_unheld", "unheld_keys", "withhold"]
 
@@ -138,12 +139,8 @@ def mark_unheld(Store store not None, KeyFilter unheld not None):
     As in an unfilled partition, the absence of such a key does not mean that it was deleted. Raises StorageError.
     """
     cdef Keyspace keys = store.keyspace
-    cdef bytes frame = bytes([FRAME_UNHELD]) + unheld.encode()
     # A compaction that collects by the former mark must not be installed afterwards.
-    with keys.lsm.manifest_lock:
-        with Locked(keys):
-            keys.errors.check_usable()
-            keys.errors.check(keys.log.reserve(len(frame)))
-            keys.errors.check(keys.log.logged(keys.log.wal.append(bytes_slice(frame))))
-            keys.unheld, keys.marked_at = unheld or None, keys.log.wal.end
+    with keys.lsm.manifest_lock, Locked(keys):
+        log_frame(keys, bytes([FRAME_UNHELD]) + unheld.encode())
+        keys.unheld, keys.marked_at = unheld or None, keys.log.wal.end
     store.committer.sync()

@@ -6,11 +6,12 @@ from everwrite.keys.changes.change_log cimport FRAME_HOLDINGS, FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.commit cimport Committer
 from everwrite.replica.sharding.holdings cimport LEFT, forget_keys, mark_partitions, put_purged_key
-from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, buffer_slice, put_u8, slice_of
 from everwrite.util.status cimport Status, check
 
 from everwrite.replica.locking import Locked
+from everwrite.replica.log.frames import log_frame
 from everwrite.replica.log.updated_keys import key_page
 from everwrite.replica.repair.leaf_scan import keys_in_leaves
 
@@ -27,20 +28,16 @@ def log_purge(Keyspace keys not None, list names not None):
     if not names:
         return
     buffer_init(&frame)
-    with nogil:
-        keys.lock()
     try:
-        keys.errors.check_usable()
         check(put_u8(&frame, FRAME_PURGE))
         for name in names:
             check(put_purged_key(&frame, bytes_slice(<bytes?>name)))
-        keys.errors.check(keys.log.reserve(frame.size))
-        keys.errors.check(keys.log.logged(keys.log.wal.append(buffer_slice(&frame))))
-        with nogil:
-            status = forget_keys(keys, slice_of(frame.data + 1, frame.size - 1))
-        keys.errors.check(status)
+        with Locked(keys):
+            log_frame(keys, slice_bytes(buffer_slice(&frame)))
+            with nogil:
+                status = forget_keys(keys, slice_of(frame.data + 1, frame.size - 1))
+            keys.errors.check(status)
     finally:
-        keys.unlock()
         buffer_free(&frame)
 
 
@@ -55,16 +52,10 @@ cdef class Purger:
         self.purge_leaves = {}
 
     cdef int mark(self, int what, PartitionSet partitions) except -1:
-        cdef bytes frame = bytes([FRAME_HOLDINGS, what, partitions.bits]) + partitions.bitmap
         self.keys.errors.check_usable()
         # A merge that collects must not end between its last look at what is filled and the moment at which it counts.
-        self.keys.lsm.manifest_lock.acquire()
-        with nogil:
-            self.keys.lock()
-        try:
-            self.keys.errors.check_usable()
-            self.keys.errors.check(self.keys.log.reserve(len(frame)))
-            self.keys.errors.check(self.keys.log.logged(self.keys.log.wal.append(bytes_slice(frame))))
+        with self.keys.lsm.manifest_lock, Locked(self.keys):
+            log_frame(self.keys, bytes([FRAME_HOLDINGS, what, partitions.bits]) + partitions.bitmap)
             if mark_partitions(self.keys, what, partitions.bits, bytes_slice(partitions.bitmap)) < 0:
                 self.keys.errors.check(self.keys.errors.fail(Status.ERR_MEMORY))
             if what == LEFT:
@@ -76,9 +67,6 @@ cdef class Purger:
                     self.purging.pop(leaf, None)
                     if leaf in self.purge_leaves:
                         self.scan_at = None
-        finally:
-            self.keys.unlock()
-            self.keys.lsm.manifest_lock.release()
         return 0
 
     cdef object purge(self, bytes partitions, int bits, size_t keys_max):
@@ -91,35 +79,25 @@ cdef class Purger:
             self.mark(LEFT, wanted)
         if not self.purge_keys or not self.purge_leaves.keys() <= set(leaves):
             return self._look(leaves, keys_max)
-        with nogil:
-            self.keys.lock()
-        try:
-            taken = []
-            while <size_t>len(taken) < keys_max and size < PurgeTuning.PURGE_FRAME_BYTES and self.purge_keys:
-                taken.append(key := self.purge_keys.pop())
+        with Locked(self.keys):
+            taken, left, self.purge_keys = [], self.purge_keys, []  # after an error, they are found again
+            while <size_t>len(taken) < keys_max and size < PurgeTuning.PURGE_FRAME_BYTES and left:
+                taken.append(key := left.pop())
                 size += len(key) + 1
             log_purge(self.keys, taken)
-            if not self.purge_keys:
+            self.purge_keys = left
+            if not left:
                 self.purging.update(self.purge_leaves)
                 self.scan_at = self.scan_next
-        except BaseException:
-            # What was taken out of the list is found again.
-            self.purge_keys = []
-            raise
-        finally:
-            self.keys.unlock()
         self.committer.checked_commit(0)
         return len(taken)
 
     def _look(self, leaves, size_t keys_max):
         """Find the keys of some of the leaves that a purge has yet to look at: how many leaves; 0: it is at its end."""
-        with nogil:
-            self.keys.lock()
-        pending = [leaf for leaf in leaves if not self.purging.get(leaf)]
-        if not pending:
-            # Some may have come behind the look.
-            pending = [leaf for leaf in leaves if self.keys.leaves[leaf].low | self.keys.leaves[leaf].high]
-        self.keys.unlock()
+        with Locked(self.keys):
+            if not (pending := [leaf for leaf in leaves if not self.purging.get(leaf)]):
+                # Some may have come behind the look.
+                pending = [leaf for leaf in leaves if self.keys.leaves[leaf].low | self.keys.leaves[leaf].high]
         if not pending:
             for leaf in leaves:
                 self.purging.pop(leaf, None)

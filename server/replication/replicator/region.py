@@ -115,10 +115,8 @@ class Region:
         self._numbers = len(members)
         self._emit = emit
         self._asks = RegionAsks(settings)
-        # Answers of which a piece has come and more are to come, by connection and token.
-        self._conversations: dict[tuple[int, int], Conversation] = {}
-        # The positions that these have named so far, and what waits for such.
-        self._named: dict[tuple[int, int], dict[int, int]] = {}
+        # Unfinished answers, by connection and token, each with the positions that it has named so far.
+        self._conversations: dict[tuple[int, int], tuple[Conversation, dict[int, int]]] = {}
         self._positions: PositionWaits[Awaited] = PositionWaits()
         self._asked_whole = 0
         self._repairs = 0
@@ -191,7 +189,7 @@ class Region:
             self._forget(at)
             return
         # Noted while it is joined: should that raise, the connection ends, and what it brought is forgotten with it.
-        conversation = self._conversations.setdefault(at, Conversation(recorded=True))
+        conversation, named = self._conversations.setdefault(at, (Conversation(recorded=True), {}))
         try:
             if answer.states:
                 self._repairs += self._store.join_piece(answer.states, conversation)
@@ -202,12 +200,10 @@ class Region:
             self._take(self._asks.refused(now, answer.number, replica, self._available(now)))
             return
         for origin, timestamp in answer.positions.items():
-            named = self._named.setdefault(at, {})
             named[origin] = max(timestamp, named.get(origin, 0))
         if answer.more:
             return
         del self._conversations[at]
-        named = self._named.pop(at, {})
         if not conversation.whole:
             self._store.forget_parts(conversation)
             raise PeerError(f"{link.session.who} ended an answer in the middle of a state", cause="illegal_message")
@@ -331,10 +327,8 @@ class Region:
                     peer.receiver.failure.excuse(now, pause)
 
     def _forget(self, at: tuple[int, int]) -> None:
-        self._named.pop(at, None)
-        conversation = self._conversations.pop(at, None)
-        if conversation is not None:
-            self._store.forget_parts(conversation)
+        if at in self._conversations:
+            self._store.forget_parts(self._conversations.pop(at)[0])
 
     def _forget_positions(self, replica: int) -> None:
         for awaited in [awaited for awaited in self._positions if awaited.replica == replica]:

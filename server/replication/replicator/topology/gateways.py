@@ -64,7 +64,7 @@ class Gateways:
         self._membership, self._rests = membership, rests
         self._own = Place(identity.region, identity.node)
         self._topology = self._configured = topology
-        self._passes_on = topology.passes_on  # changes pass through hubs
+        self.passes_on = topology.passes_on  # through hubs, so `note_batch` and `committed` have to be called
         self.graph = LinkGraph()  # the lost links; takes effect with the next `look` that is stirred
         # Cache of `whole`: the ring, and the result for it.
         self._whole_cache: tuple[Ring | None, bool] = None, False
@@ -114,13 +114,13 @@ class Gateways:
     @property
     def anywhere(self) -> bool:
         """Whether changes may arrive through other nodes than their authors, which then need acknowledgements too."""
-        return self._passes_on or len(self._peers) > 1 or any(peer.region == self._own.region for peer in self._peers)
+        return self.passes_on or len(self._peers) > 1 or any(peer.region == self._own.region for peer in self._peers)
 
     @property
     def _has_stand_ins(self) -> bool:
         """Whether a neighbour or a hub may carry logs in place of this node."""
         ring = self._membership.ring
-        return self._passes_on or ring is None or len(ring.nodes) > 1
+        return self.passes_on or ring is None or len(ring.nodes) > 1
 
     @property
     def whole(self) -> bool:
@@ -130,11 +130,6 @@ class Gateways:
             settled = ring is not None and not ring.sharded and not ring.moving()
             self._whole_cache = ring, settled and not self._stores_nothing
         return self._whole_cache[1]
-
-    @property
-    def passes_on(self) -> bool:
-        """Whether changes pass through other regions, so that `note_batch` and `committed` have to be called."""
-        return self._passes_on
 
     def is_eager(self, link: Sender) -> bool:
         """Whether changes may leave on a link while the local fsync runs.
@@ -163,7 +158,7 @@ class Gateways:
             topology = self.residency.usable(topology, self._membership.rings())
         if topology is not self._topology and topology != self._topology:
             # Others may do so a little earlier or later: see region_paths.py.
-            self._topology, self._passes_on = topology, topology.passes_on
+            self._topology, self.passes_on = topology, topology.passes_on
             self._place_inputs, self._told_reach, self.lagging, anew = (), ((), ()), False, True
         self._unmet = self._membership.unmet
         if self._kept[0] is not ring or self._kept[1] != leaving:
@@ -174,13 +169,13 @@ class Gateways:
         # A node that has caught up may relay from then on.
         stirred |= anew or self._has_news or self._region.complete is not self._was_complete
         self._has_news = False
-        if not self._has_stand_ins or not (stirred or self._passes_on):
+        if not self._has_stand_ins or not (stirred or self.passes_on):
             return anew
         if now < self._paced_until and not anew:
-            self._has_news = (self._passes_on and self._note_brought() != self._view.brought) or stirred
+            self._has_news = (self.passes_on and self._note_brought() != self._view.brought) or stirred
             return False
         brought = self._view.brought
-        if self._passes_on:
+        if self.passes_on:
             stirred |= self._look_at_links(stirred)
             brought = self._note_brought()
         renewed = (stirred or brought != self._view.brought) and self._renew_view(brought)
@@ -263,14 +258,14 @@ class Gateways:
     def tells_anew(self) -> bool:
         """Update `reaches`. Returns whether it has changed, so that heartbeats are due."""
         before = self._told_reach
-        if self._passes_on:
+        if self.passes_on:
             there = self._view.paths.reach[self._own.region] if self.whole else ()
             self._told_reach = tuple(sorted(self._linked_regions)), tuple(sorted(there))
         return self._told_reach != before
 
     def committed(self, positions: Mapping[int, int]) -> None:
         """Acknowledge to their authors the changes that have arrived through hubs."""
-        for peer in self._peers if self._passes_on else ():
+        for peer in self._peers if self.passes_on else ():
             link, origin = peer.receiver, peer.origin or 0
             if link is not None and positions.get(origin) != self._committed.get(origin):
                 # The other positions follow with the next heartbeat.
@@ -282,12 +277,12 @@ class Gateways:
         """How this node's changes get to a peer: whether through another node of its region, and by way of which other
         region, if any."""
         own = self._own.region
-        via = self._view.paths.way(own, peer.region)[1] if peer.region != own and self._passes_on else own
+        via = self._view.paths.way(own, peer.region)[1] if peer.region != own and self.passes_on else own
         return self._reached_otherwise(peer), None if via in (own, peer.region) else via
 
     def hubs(self) -> dict[str, str]:
         """For each region that gets this region's changes through a hub, the first hub on the way."""
-        if not self._passes_on:
+        if not self.passes_on:
             return {}
         own, paths = self._own.region, self._view.paths
         regions = {*self._topology.regions, *(name for names in paths.reach.values() for name in names)} - {own}
@@ -315,7 +310,7 @@ class Gateways:
     def _paths(self) -> Paths:
         """The current paths between regions. The object is reused while they are unchanged, since it caches them."""
         reach: dict[str, frozenset[str]] = {}
-        if self._passes_on:
+        if self.passes_on:
             own = self._own.region
             for peer in self._peers:
                 for link in (peer.receiver, peer.sender):
