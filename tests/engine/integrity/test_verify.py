@@ -70,6 +70,12 @@ def test_a_damaged_byte_is_named_with_its_file(seed: int, tmp_path: Path) -> Non
         assert db.verify().ok
 
 
+def test_the_fault_of_an_overwritten_identity_is_named(tmp_path: Path) -> None:
+    with open_database(tmp_path) as db:
+        (tmp_path / "IDENTITY").write_bytes(bytes(100))
+        assert [(damage.offset, damage.fault) for damage in db.verify().damages] == [(0, "not an identity file")]
+
+
 def test_a_missing_table_is_named(tmp_path: Path) -> None:
     with everything(tmp_path) as db:
         table = max((tmp_path / "tables").glob("*.table"))
