@@ -45,7 +45,7 @@ class Database(StoreMapping, Operations):
 
     def renew_question(self, question: bytes) -> bytes:
         """A question of this store anew, with what it knows of the keys by now. Raises ProtocolError."""
-        return read_repair.renewed(self, question)
+        return read_repair.question(self, read_repair.keys_in(question))
 
     def answer_piece(
         self, question: bytes, limit: int, positions: dict[int, int] | None = None, large: list[Any] | None = None

@@ -36,6 +36,7 @@ from everwrite.wal.format cimport WAL_FRAME_BYTES
 from everwrite.wal.reader cimport WalReader
 
 from everwrite.errors import shown_key
+from everwrite.replica.locking import Locked
 
 cdef enum:
     ENTRIES_AT_ONCE = 1000       # before others get the lock
@@ -81,6 +82,11 @@ _FAULTS = {
 cdef inline bint _tells_of_pending_index(const Head* head) noexcept nogil:
     cdef const Collection* held = head_find(head, KIND_STREAM)
     return held != NULL and held.levels != 0 and not head_is_cleared(head, KIND_STREAM)
+
+
+cdef inline size_t _owner_size(Slice entry) noexcept nogil:
+    """The size of the user key in an entry of a collection. The caller checks that it fits."""
+    return load_u32_big(entry.data + 1) if entry.size >= 5 else entry.size
 
 
 cdef inline bint _tally_fits(Tally declared, Tally found) noexcept nogil:
@@ -316,7 +322,7 @@ cdef class _Census:
 
     cdef int check_field_ttl(self, Slice key) noexcept nogil:
         """An entry of the index of field TTLs: is there such a TTL?"""
-        cdef size_t size = load_u32_big(key.data + 1) if key.size >= 13 else key.size
+        cdef size_t size = _owner_size(key)
         cdef Slice name = slice_of(key.data + 5, size)
         cdef int status
         if size + 13 > key.size:
@@ -362,14 +368,9 @@ cdef class _Census:
         return status if status < 0 else Status.OK
 
     cdef int check_element(self, Slice key, Slice value) noexcept nogil:
-        cdef size_t size
-        cdef size_t prefix
+        cdef size_t size = _owner_size(key)
+        cdef size_t prefix = size + 6
         cdef int status
-        if key.size < 6:
-            self.blame(key, Fault.BAD_KEY)
-            return Status.OK
-        size = <size_t>key.data[1] << 24 | <size_t>key.data[2] << 16 | <size_t>key.data[3] << 8 | key.data[4]
-        prefix = size + 6
         if prefix > key.size or not is_element_kind(key.data[prefix - 1]):
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
@@ -408,21 +409,12 @@ cdef class _Census:
 
     cdef int check_order(self, Slice key) noexcept nogil:
         """An entry of the order of a sorted set: is there such a member, with this score?"""
-        cdef size_t size
-        cdef Slice name
-        cdef uint64_t score = 0
+        cdef size_t size = _owner_size(key)
+        cdef Slice name = slice_of(key.data + 5, size)
         cdef int status
-        cdef size_t i
-        if key.size < 13:
-            self.blame(key, Fault.BAD_KEY)
-            return Status.OK
-        size = <size_t>key.data[1] << 24 | <size_t>key.data[2] << 16 | <size_t>key.data[3] << 8 | key.data[4]
         if size + 13 > key.size:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
-        for i in range(8):
-            score = score << 8 | key.data[5 + size + i]
-        name = slice_of(key.data + 5, size)
         status = self.store.keyspace.load(SPACE_USER, name)
         if status == 1 and head_is_cleared(&self.store.keyspace.head, KIND_SORTED_SET):
             return Status.OK
@@ -435,7 +427,7 @@ cdef class _Census:
             status == 1
             and (
                 not element_live(&self.store.keyspace.element)
-                or sortable(element_score(&self.store.keyspace.element)) != score
+                or sortable(element_score(&self.store.keyspace.element)) != load_u64_big(key.data + 5 + size)
             )
         ):
             self.blame(name, Fault.STRAY_ORDER)
@@ -443,12 +435,8 @@ cdef class _Census:
 
     cdef int check_span(self, Slice key, Slice value) noexcept nogil:
         """An entry of an index of ranks: does the span before it hold what it says?"""
-        cdef size_t size
+        cdef size_t size = _owner_size(key)
         cdef int status
-        if key.size < 7:
-            self.blame(key, Fault.BAD_KEY)
-            return Status.OK
-        size = <size_t>key.data[1] << 24 | <size_t>key.data[2] << 16 | <size_t>key.data[3] << 8 | key.data[4]
         if size + 7 <= key.size:
             status = self.store.keyspace.load(SPACE_USER, slice_of(key.data + 5, size))
             if status < 0 or head_is_cleared(&self.store.keyspace.head, key.data[size + 5]):
@@ -475,15 +463,13 @@ cdef class _Census:
         return status
 
     cdef int check_deadline(self, Slice key) noexcept nogil:
-        cdef int64_t deadline = 0
+        cdef int64_t deadline
         cdef Slice name
         cdef int status
-        cdef size_t i
         if key.size < 9:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
-        for i in range(1, 9):
-            deadline = (deadline << 8) | key.data[i]
+        deadline = <int64_t>load_u64_big(key.data + 1)
         name = slice_of(key.data + 9, key.size - 9)
         status = self.store.keyspace.load(SPACE_USER, name)
         if status == 1 and deadline and head_partial_deadline(&self.store.keyspace.head) == deadline:
@@ -548,26 +534,18 @@ cdef class _Census:
     cdef int walk(self) except -1:
         cdef int status
         cdef Slice first = slice_of(<const uint8_t*>b"", 0)
-        with nogil:
-            self.store.lock()
-            self.it = self.store.keyspace.lsm.iterator()
-            status = Status.ERR_MEMORY if self.it == NULL else self.store.keyspace.lsm.seek(self.it, first)
-            self.store.unlock()
         try:
-            self.store._check(status)
-            while status == 1:
-                with nogil:
-                    self.store.lock()
+            with Locked(self.store.keyspace), nogil:
+                self.it = self.store.keyspace.lsm.iterator()
+                status = Status.ERR_MEMORY if self.it == NULL else self.store.keyspace.lsm.seek(self.it, first)
+            while self.store._check(status) == 1:
+                with Locked(self.store.keyspace), nogil:
                     status = Status.ERR_CLOSED if self.store.errors.failed else self.some(status)
-                    self.store.unlock()
-                self.store._check(status)
         finally:
-            with nogil:
-                self.store.lock()
+            with Locked(self.store.keyspace), nogil:
                 if self.it != NULL:
                     self.store.keyspace.lsm.iterator_free(self.it)
                 self.level.close()
-                self.store.unlock()
         return 0
 
 

@@ -1,6 +1,6 @@
 """Verifies the checksums of an open store's files in small steps, which the caller paces."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -58,7 +58,11 @@ def scrub_store(store: Store) -> Iterator[int | Finding]:
     yield from _scrub_log(store)
     for name, decode in ("tables/manifest", manifests.decode), ("IDENTITY", decode_identity):
         path = place(store.path, name)
-        yield _scrub_file(store.files, path, decode)
+        try:
+            decode(data := bytes(store.files.read_file(path)), path)
+            yield len(data)
+        except StorageError as error:
+            yield finding_of(path, error)
 
 
 def _is_listed(live: LiveTables, number: int) -> bool:
@@ -74,16 +78,6 @@ def scrub_table(files: Files, path: str, size: int) -> Iterator[int | Finding]:
             yield len(table.read(offset, STEP_BYTES))
     except StorageError as error:
         yield finding_of(path, error)
-
-
-def _scrub_file(files: Files, path: str, decode: Callable[[bytes, str], object]) -> int | Finding:
-    """One step for a small file. `decode` gets its content and path, and raises `CorruptionError`."""
-    try:
-        data = bytes(files.read_file(path))
-        decode(data, path)
-    except StorageError as error:
-        return finding_of(path, error)
-    return len(data)
 
 
 def _scrub_log(store: Store) -> Iterator[int | Finding]:

@@ -26,6 +26,7 @@ from everwrite.util.pins cimport counted_hold, counted_release
 from everwrite.crdt import parts as part_format
 from everwrite.crdt.need import Joining
 from everwrite.errors import ProtocolError, ReadOnlyError, StorageError, shown_key
+from everwrite.replica.locking import Locked
 from everwrite.storage import spool as spools
 from everwrite.storage.memtable import widen_index
 from everwrite.storage.overflow import overflow_of
@@ -93,13 +94,11 @@ cdef class LargeJoin:
 
         Raises ReadOnlyError while the disk lacks the space, and StorageError. The step can be repeated after both.
         """
-        self.keys.lock()
         try:
-            return not self.is_over and self.advance(True)
+            with Locked(self.keys):
+                return not self.is_over and self.advance(True)
         except ProtocolError:
             return False    # `prepare` raises it again, where the state is dropped
-        finally:
-            self.keys.unlock()
 
     cdef bint advance(self, bint in_steps) except -1:
         self.keys.errors.check_usable()
@@ -369,16 +368,13 @@ cdef class LargeJoins:
         if not self.joins:
             return 0
         dropped = []    # freed after the lock
-        self.keys.lock()
-        try:
+        with Locked(self.keys):
             for join in list(self.joins):
                 if all or abs(self.keys.clock.now_ms() - join.touched_ms) > JOIN_IDLE_MS:
                     self.joins.remove(join)
                     dropped += [join, join.copy, join.pieces]
                     join.drop_copy()
                     join.pieces, join.is_over = None, True
-        finally:
-            self.keys.unlock()
         return 0
 
 

@@ -34,15 +34,13 @@ def contexts(Store store not None, list keys):
     result = []
     for key in keys:
         name = slice_of(<const uint8_t*><bytes>key, len(key))
-        with nogil:
-            store.lock()
-            status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
-            if status >= 0:
-                status = spell_out_context(store.keyspace)
-        held = head_context_dict(&store.keyspace.head)
-        store.unlock()
-        check(status)
-        result.append(held)
+        with Locked(store.keyspace):
+            with nogil:
+                status = store.errors.failed or store.keyspace.load(SPACE_USER, name)
+                if status >= 0:
+                    status = spell_out_context(store.keyspace)
+            check(status)
+            result.append(head_context_dict(&store.keyspace.head))
     return result
 
 

@@ -112,14 +112,6 @@ cdef bytes _varint(size_t number):
     return room[: store_varint(room, number)]
 
 
-def renewed(Store store not None, bytes asked not None):
-    """A question about the same keys as this one, with what this store knows of them by now.
-
-    Raises ProtocolError when it is malformed.
-    """
-    return question(store, keys_in(asked))
-
-
 def keys_in(bytes asked not None):
     """The keys of a question, a list. Raises ProtocolError when it is malformed."""
     cdef Reader r = reader_of(slice_of(<const uint8_t*>asked, len(asked)))
@@ -127,7 +119,7 @@ def keys_in(bytes asked not None):
     keys = []
     while reader_left(&r):
         if _next_item(&r, &item) != Status.OK:
-            raise ProtocolError("a question to renew is malformed")
+            raise ProtocolError("a question is malformed")
         keys.append(item.key.data[: item.key.size])
     return keys
 

@@ -6,6 +6,7 @@ from everwrite.replica.store cimport Store
 
 from everwrite.crdt.clock import covers
 from everwrite.errors import ClosedError, LogCutError
+from everwrite.replica.locking import Locked
 from everwrite.replica.sending.stream import Stream
 
 
@@ -15,11 +16,9 @@ def open_stream(Store store not None, since, store_ids, partitions, int bits, wi
         raise ClosedError(f"{store.errors.path}: the store is closed")
     wanted = None if store_ids is None else set(store_ids)
     partitions, bits = wanted_partitions(store.keyspace, store_ids, partitions, bits)
-    with nogil:
-        store.lock()
-    index = list(store.log.index)
-    horizons = store.keyspace.horizon
-    store.unlock()
+    with Locked(store.keyspace):
+        index = list(store.log.index)
+        horizons = store.keyspace.horizon
     horizon = horizons.without(withheld).highest
     if partitions is not None and wanted is not None:
         # What others had behind them when this store collected it, they tell the receiver themselves.

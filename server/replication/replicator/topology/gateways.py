@@ -204,7 +204,7 @@ class Gateways:
         before, places = self._view, self._view.places
         inputs = self._names, [(peer.region, peer.node, peer.origin) for peer in self._peers]
         if inputs != self._place_inputs:
-            self._place_inputs, places = inputs, {**self._names, **self._told(), before.own_store: self._own}
+            self._place_inputs, places = inputs, {**self._names, **_places(self._peers), before.own_store: self._own}
         paths = self._paths()
         view = TopologyView(self._own, before.own_store, alive, places, self.whole, paths, brought, self.graph)
         if view == before and relay_nodes == self._relay_nodes:
@@ -351,7 +351,7 @@ class Gateways:
         names = origin_names(self._store)
         for origin in sorted(names, key=lambda origin: applied.get(origin, 0)):
             newest[names[origin]] = origin >> 16
-        newest |= {(place.region, place.node): store for store, place in self._told().items()}
+        newest |= {(place.region, place.node): store for store, place in _places(self._peers).items()}
         places = places_of_stores(self._store, self._peers)
         return [(place[0], store) for place, store in newest.items() if places[store] == place]
 
@@ -476,9 +476,6 @@ class Gateways:
             return False
         held = peer.held_of_ours
         return held is None or any(self._store.durable_applied.get(o, 0) < ts for o, ts in held.items())
-
-    def _told(self) -> Mapping[int, Place]:
-        return _places(self._peers)
 
 
 def _places(peers: Iterable[Peer]) -> dict[int, Place]:
