@@ -25,6 +25,7 @@ from everwrite.util.status cimport Status, check
 from operator import itemgetter
 
 from everwrite.errors import ProtocolError
+from everwrite.replica.locking import Locked
 from everwrite.types.content import NO_CONTENT, KeyContent
 from everwrite.types.table import KIND_NAMES, KIND_NUMBERS, TYPE_NAMES
 
@@ -144,16 +145,12 @@ def plain_strings(Store store not None, list keys not None, size_t bytes_max):
     cdef bint plain
     cdef bytes key
     values = []
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         for key in keys:
             plain = store._check(space.begin(bytes_slice(key))) == KIND_STRING
             plain = plain and not (space.head.collection_count or head_deadline(&space.head))
             plain = plain and store._check(space.show_string(&space.head, &value)) and value.size <= bytes_max
             values.append(slice_bytes(value) if plain else None)
-    finally:
-        store.unlock()
     return values
 
 

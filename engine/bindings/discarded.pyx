@@ -9,6 +9,7 @@ from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, get_u64, reader_left, reader_of, slice_of
 
 from everwrite.bindings.contents import decoded_content
+from everwrite.replica.locking import Locked
 from everwrite.types.table import KIND_NAMES
 
 RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry", RULE_REPLACE: "replace", RULE_DELETE: "delete"}
@@ -52,17 +53,13 @@ def take_notes(Store store not None):
     """What joins have discarded since this was called last (a list of `Discarded`), and how much was only counted."""
     cdef bytes data
     cdef unsigned long long left_out
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         data = (
             store.keyspace.notes.taken.data[: store.keyspace.notes.taken.size]
             if store.keyspace.notes.taken.size else b""
         )
         store.keyspace.notes.taken.size = 0
         left_out, store.keyspace.notes.left_out = store.keyspace.notes.left_out, 0
-    finally:
-        store.unlock()
     return _decoded(data), left_out
 
 

@@ -18,6 +18,7 @@ from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
 
+from everwrite.replica.locking import Locked
 from everwrite.types.table import KIND_NAMES, KINDS
 
 
@@ -139,9 +140,7 @@ def last_writes(Store store not None, list keys not None):
     cdef ForgottenUpdates forgotten = store.maintenance.forgotten
     cdef list found = []
     cdef bytes key
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         for key in keys:
             name = slice_of(<const unsigned char*>key, len(key))
             kind = store._check(store.keyspace.begin(name))
@@ -153,8 +152,6 @@ def last_writes(Store store not None, list keys not None):
                 found.append(0 if store.keyspace.expired or has_expired else -max(newest, noted))
             else:
                 found.append(max(newest, noted, 1))
-    finally:
-        store.unlock()
     return found
 
 

@@ -16,6 +16,8 @@ from everwrite.storage.merge_iterator cimport Merge, merge_add_memtable, merge_f
 from everwrite.storage.versions cimport PinnedVersions, Version, pin_current
 from everwrite.util.status cimport Status, check
 
+from everwrite.replica.locking import Locked
+
 
 cdef class NoCommits(Committer):
     """A snapshot or a secondary store appends nothing, and must not commit the log of its writer."""
@@ -83,9 +85,7 @@ cdef class FrozenStore(StoreMapping):
         cdef FrozenStore self = cls.__new__(cls)
         cdef PinnedVersions pinned
         cdef int copied
-        with nogil:
-            parent.lock()
-        try:
+        with Locked(parent.keyspace):
             parent.errors.check_usable()
             if parent.keyspace.lsm.active.count:
                 # Without a checkpoint: many snapshots must not become many table files.
@@ -123,8 +123,6 @@ cdef class FrozenStore(StoreMapping):
             self.errors.closed = False
             self.errors.failed = Status.OK
             parent.snapshots.add(self)
-        finally:
-            parent.unlock()
         if parent.maintenance.wake is not None and parent.keyspace.lsm.set_aside > SET_ASIDE_URGENT:
             parent.maintenance.wake.set()
         return self

@@ -35,23 +35,20 @@ from everwrite.util.status cimport check
 
 from everwrite.crdt.clock import merge
 from everwrite.errors import ClockDriftError, ProtocolError
+from everwrite.replica.locking import Locked
 
 
 def key_positions(Store store not None, bytes key not None):
     """A key's causal context, the part of it that overrides cover, and its element count. Raises StorageError."""
     cdef Keyspace keys = store.keyspace
     cdef Row row
-    with nogil:
-        store.lock()
-    try:
+    with Locked(store.keyspace):
         kind = store._check(keys.begin(bytes_slice(key)))
         floors = {}
         for row in keys.head.rows[: keys.head.size]:
             floors[row.origin] = row.floor
         context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
         return context, floors, head_count(&keys.head, kind)
-    finally:
-        store.unlock()
 
 
 def override(Store store not None, bytes key not None, dict positions not None, Store source not None):

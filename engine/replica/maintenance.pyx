@@ -25,6 +25,7 @@ from everwrite.util.status cimport Status
 from everwrite.crdt.last_updates import ForgottenUpdates
 from everwrite.errors import ClosedError, CorruptionError, LogCutError, ReadOnlyError, StorageError
 from everwrite.keys.error_state import RETRY_SECONDS
+from everwrite.replica.locking import Locked
 from everwrite.replica.log import log_retention
 from everwrite.replica.background import new_worker, start_tending
 from everwrite.replica.checkpoint import flushed_horizon
@@ -274,15 +275,11 @@ cdef class Maintenance:
     # ---- flushing and cutting the log ----
 
     cdef object freeze(self):
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
             self.keys.lsm.freeze(encode_checkpoint(self.keys, self.keys.log.wal.end, self.staging.resumable()))
             self.frozen_at = self.keys.log.wal.end
             self.keys.order.ranks_unlogged = False
-        finally:
-            self.keys.unlock()
 
     def _is_committed(self, bytes checkpoint):
         """Whether the log has no uncommitted write before a checkpoint."""
@@ -341,10 +338,8 @@ cdef class Maintenance:
         A reader can then resync and go on from the checkpoint. Once that is flushed, recovery starts there too.
         """
         unreadable = isinstance(error, (CorruptionError, LogCutError)) or error.errno == errno.EIO
-        with nogil:
-            self.keys.lock()    # a segment that is being cut is gone before `start` moves
-        segments = self.keys.log.wal.segments()
-        self.keys.unlock()
+        with Locked(self.keys):    # a segment that is being cut is gone before `start` moves
+            segments = self.keys.log.wal.segments()
         if not unreadable or position < segments[0][0]:
             return
         log_event(
@@ -402,13 +397,9 @@ cdef class Maintenance:
         readers, least = self.disk.log_readers, log_retention.EMBEDDED_SEGMENT_BYTES_MIN
         if not readers.segment_bytes_max:
             return False
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             data_bytes = max(self._table_bytes(), self.keys.lsm.active.memory, least)
             self.keys.log.wal._segment_bytes = min(max(data_bytes // 4, least), readers.segment_bytes_max)
-        finally:
-            self.keys.unlock()
         return readers.is_unread and self.keys.log.wal.end - self.frozen_at > 2 * data_bytes
 
     def stable_position(self):
@@ -417,25 +408,17 @@ cdef class Maintenance:
 
     def _cut_segment(self, uint64_t position):
         """Delete the oldest segment of the log if it ends at or before `position`. Whether it was deleted."""
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             deleted = self.keys.log.wal.cut_one(position)
             self.keys.log.index = [(at, vector) for at, vector in self.keys.log.index if at >= self.keys.log.wal.start]
-        finally:
-            self.keys.unlock()
         return deleted
 
     cdef object _note_position(self):
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             if self.keys.log.wal.end - self.keys.log.index[len(self.keys.log.index) - 1][0] >= INDEX_EVERY:
                 self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
             if len(self.keys.log.index) > log_retention.INDEX_ENTRIES_MAX:
                 self.keys.log.index = log_retention.thinned(self.keys.log.index)
-        finally:
-            self.keys.unlock()
 
     # ---- periodic work ----
 
@@ -506,10 +489,8 @@ cdef class Maintenance:
         ):
             return
         self.last_sync_ms = now
-        with nogil:
-            self.keys.lock()
-        held = vector_dict(&self.keys.applied)
-        self.keys.unlock()
+        with Locked(self.keys):
+            held = vector_dict(&self.keys.applied)
         with nogil:
             status = self.keys.write_log(True)
         if status != Status.ERR_READ_ONLY:
@@ -629,12 +610,8 @@ cdef class Maintenance:
         return self.keys.lsm.statistics()
 
     def key_horizons(self):
-        with nogil:
-            self.keys.lock()
-        try:
+        with Locked(self.keys):
             return self.keys.horizon
-        finally:
-            self.keys.unlock()
 
     def sample_garbage(self, numbers, samples, *, flushed):
         """See `garbage_shares`."""
