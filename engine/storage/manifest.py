@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from everwrite.errors import CorruptionError, newer_format
+from everwrite.errors import CorruptionError
 from everwrite.fs.files import Files
-from everwrite.util.checksum import checksum
+from everwrite.util.framed_file import framed, unframed
 from everwrite.util.quantities import plural
 
 __all__ = ["Manifest", "TableDamage", "TableInfo", "decode", "encode", "load", "save"]
@@ -27,7 +27,7 @@ VERSION_UNSPLIT = 2
 # The same fields, and no table has packed collections.
 VERSION_UNPACKED = 1
 _HEADER = struct.Struct("<8sIIQ")  # magic, version, checksum, size of the body
-_CHECKED_FROM = 16  # the checksum covers the magic and the version, then all that follows it
+_ADVICE = "restore the directory from a backup or a replica"
 _FIXED = struct.Struct("<QI")  # next file number, size of the checkpoint
 _COUNT = struct.Struct("<I")
 _TABLE = struct.Struct("<QQQQII")  # number, size, entries, removed, sizes of the two keys
@@ -139,9 +139,7 @@ def encode(manifest: Manifest) -> bytes:
     else:
         parts += map(_unsplit_record, manifest.tables)
     body = b"".join(parts)
-    start = struct.pack("<8sI", MAGIC, manifest.version)
-    rest = struct.pack("<Q", len(body)) + body
-    return start + struct.pack("<I", checksum(rest, checksum(start))) + rest
+    return framed(MAGIC, manifest.version, struct.pack("<Q", len(body)) + body)
 
 
 class _Body:
@@ -163,11 +161,7 @@ class _Body:
 
 
 def _damaged(path: str, offset: int, reason: str) -> CorruptionError:
-    return CorruptionError(
-        f"{path}: damaged at byte offset {offset}: {reason}; restore the directory from a backup or a replica",
-        path=path,
-        offset=offset,
-    )
+    return CorruptionError(f"{path}: damaged at byte offset {offset}: {reason}; {_ADVICE}", path=path, offset=offset)
 
 
 def decode(data: bytes, path: str) -> Manifest:
@@ -177,13 +171,8 @@ def decode(data: bytes, path: str) -> Manifest:
     """
     if len(data) < _HEADER.size:
         raise _damaged(path, len(data), "the file ends within its header")
-    magic, version, stored, size = _HEADER.unpack_from(data)
-    if magic != MAGIC:
-        raise _damaged(path, 0, "the file doesn't begin as a manifest does")
-    if stored != checksum(data[_CHECKED_FROM:], checksum(data[: _CHECKED_FROM - 4])):
-        raise _damaged(path, 12, "the checksum doesn't match")
-    if not VERSION_UNPACKED <= version <= VERSION_YIELDING:
-        raise newer_format(path, f"a manifest of format version {version}")
+    unframed(data, MAGIC, VERSION_YIELDING, path, "a manifest", _ADVICE)
+    _, version, _, size = _HEADER.unpack_from(data)
     if size != len(data) - _HEADER.size:
         raise _damaged(path, 16, f"the body should have {plural(size, 'byte')}")
     body = _Body(data, path)
