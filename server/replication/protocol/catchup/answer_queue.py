@@ -64,7 +64,8 @@ class AnswerQueue:
         """What can be sent of the first answer, which leaves the queue with its last part."""
         answer = self.answers[0]
         if not answer.is_large:
-            return list(self.answers.popleft().parts)
+            self.answers.popleft()
+            return [answer.parts[index] for index in range(len(answer.parts))]
         if answer.sent - answer.taken >= WINDOW_PARTS or not answer.parts.prepare():
             return []
         self.unconfirmed = None  # an answer that cannot be read must not be resumed
