@@ -13,7 +13,7 @@ from everwrite.server.commands.handlers.internal.erasures import Order
 from everwrite.server.control.erasure.service import ErasureStatus
 from everwrite.server.services.web.error_responses import ApiError, bad_request, not_found
 from everwrite.server.services.web.routing import USER_KEY, Query, Routes, caller_of
-from everwrite.server.services.web.specs import Parameter
+from everwrite.server.services.web.specs import Parameter, parse_query
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -105,9 +105,10 @@ async def progress(node: HttpNode, query: Query) -> object:
 
 
 @ROUTES.add("GET /v1/erasures/keys", query=_ID, response=MatchedKeys)
-async def matched(node: HttpNode, request: Request, query: Query) -> object:
+async def matched(node: HttpNode, request: Request) -> object:
     """List the keys of a recent dry run: up to 1,000 of each node, and only those that this region may store."""
     _require_unrestricted(node, request)
+    query = parse_query(request.scope["query_string"], _ID)  # only now, so that every denial is audited
     if (status := node.erasures.status(query["id"])) is None or not status.dry_run:
         raise not_found("this node knows no such dry run")
     return await _matched_keys(node.inspector, status)
