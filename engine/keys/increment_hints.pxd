@@ -24,7 +24,5 @@ cdef inline uint64_t hinted_elements(Keyspace keys) noexcept nogil:
 
 # Whether no element has a live increment. False if that is unknown.
 cdef bint lacks_increments(Keyspace keys) noexcept nogil
-# 1 if an element has a live increment, 0 if none has, or an error. It reads the elements.
-cdef int find_increments(Keyspace keys) noexcept nogil
 # After a change has been joined, with the checksum and `hinted_elements` from before it.
 cdef int update_hint(Keyspace keys, const Change* change, Sum sum_before, uint64_t count_before) noexcept nogil

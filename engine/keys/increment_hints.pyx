@@ -74,7 +74,7 @@ cdef int _find_increment(Keyspace keys, int kind) noexcept nogil:
     return status
 
 
-cdef int find_increments(Keyspace keys) noexcept nogil:
+cdef int _find_any_increment(Keyspace keys) noexcept nogil:
     cdef int kind, found = 0
     for kind in range(KIND_SET, KIND_LAST + 1):
         if TRAITS[kind].counters and not found:
@@ -101,7 +101,7 @@ cdef int update_hint(Keyspace keys, const Change* change, Sum sum_before, uint64
         count <= SCANNED_FOR_HINT_MAX or not change.flags & CHANGE_FULL_STATE
     ):
         found = count_before or _may_increment(change)
-        found = found and find_increments(keys)
+        found = found and _find_any_increment(keys)
         if found < 0:
             return found
         hint[0] = IncrementHint(keys.head.sum, not found)

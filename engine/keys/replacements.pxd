@@ -19,3 +19,6 @@ cdef int discard_writes(Keyspace keys, Replacement loser, int mask, int rule) no
 # Record that this store's updates of `key` since its timestamp `after`, a delete and then any writes, are one
 # replacement. They must all be in the atomic group that is open.
 cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept nogil
+# The same for a key that a transaction has deleted, or `replaces`, and may have written since. It skips a key that
+# is a replacement already, and a deleted one that is still missing.
+cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after, bint replaces) noexcept nogil

@@ -1,25 +1,35 @@
 """Recording a replacement, and removing the loser of concurrent ones; see replacements.pxd."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport REGISTER_TOMBSTONE, put_dot, put_expiry, put_register, put_replacement
+from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_TOMBSTONE, put_dot, put_expiry, put_register, put_replacement
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, join_rows
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
+from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
 from everwrite.crdt.state cimport (
-    Element, ElementDot, Replacement, Row, element_clear, head_context, head_deadline, head_kind, reset_row, rows_find,
+    SHOWN_BYTES, Element, ElementDot, Kind, Replacement, Row, element_clear, element_has_increments, head_context,
+    head_count, head_deadline, head_kind, reset_row, row_live, rows_find, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
 from everwrite.keys.data_type cimport DataType
-from everwrite.keys.deltas cimport delta_begin, delta_end
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport merge_element
+from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.strings.bit_writes cimport show_with_bits, size_with_bits
 from everwrite.types.strings.siblings cimport acts_as_string
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_slice
+from everwrite.types.strings.strings cimport set_register
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_slice, slice_of,
+)
 from everwrite.util.status cimport Status
+
+cdef enum:
+    REFILLED_BITMAP_BYTES_MAX = 1 << 20     # a larger one stays a set of bit writes
 
 
 cdef struct Losses:
@@ -125,3 +135,59 @@ cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept n
     if status == Status.OK and deadline_ms:
         status = put_expiry(&keys.delta, deadline_ms)
     return status or delta_end(keys)
+
+
+cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after, bint replaces) noexcept nogil:
+    cdef int status = Status.OK, kind = keys.begin(key)
+    cdef Dot replaced = keys.head.replacement.dot
+    # Of concurrent winning deletes, the newer one already keeps only its own region's writes.
+    cdef bint is_delete = not replaces and (kind == 0 or keys.delete_wins(key))
+    if kind < 0 or is_delete or (replaced.origin == keys.own_origin and replaced.timestamp > after):
+        return min(kind, 0)
+    if kind == Kind.KIND_STRING:
+        return _write_string_whole(keys, key)
+    # A losing replacement keeps its increments, so they become plain values.
+    if TRAITS[kind].counters and TRAITS[kind].named and not (keys.head.field_deadline or lacks_increments(keys)):
+        status = _write_totals(keys, kind)
+    return status or op_end_replacement(keys, key, after)
+
+
+cdef int _write_string_whole(Keyspace keys, Slice key) noexcept nogil:
+    """Turn the increments and bit writes of the loaded string into a SET."""
+    cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
+    cdef Buffer copy
+    cdef Slice value
+    if head_count(&keys.head, Kind.KIND_BITS):
+        if size_with_bits(keys, keys.head.value) > REFILLED_BITMAP_BYTES_MAX:
+            return Status.OK
+    elif own == NULL or not row_live(own):
+        return Status.OK
+    cdef int status = show_with_bits(keys, &value)
+    buffer_init(&copy)
+    if status > 0:
+        status = put_bytes(&copy, value.data, value.size) or set_register(keys, key, buffer_slice(&copy))
+    buffer_free(&copy)
+    return min(status, 0)
+
+
+cdef int _write_totals(Keyspace keys, int kind) noexcept nogil:
+    """Overwrite the loaded key's elements that have increments with their values."""
+    cdef uint8_t text[SHOWN_BYTES]
+    cdef Walk walk
+    cdef Slice name, value = slice_of(text, SCORE_SIZE)
+    cdef int status = delta_begin(keys)
+    cdef size_t empty = keys.delta.size
+    if status < 0:
+        return status
+    status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        status = walk_element(&walk, keys.lsm, &keys.element)
+        if status == Status.OK and element_has_increments(&keys.element):
+            if TRAITS[kind].scored:
+                store_score(text, element_score(&keys.element))
+            else:
+                show_element(&keys.element, <char*>text, &value)
+            status = put_element(keys, kind, name, ELEMENT_WRITE, value, 0, True)
+    walk_free(&walk, keys.lsm)
+    return min(status, 0) if status < 0 or keys.delta.size == empty else delta_end(keys)

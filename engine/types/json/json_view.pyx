@@ -16,8 +16,8 @@ from everwrite.keys.ranks cimport rank_find, rank_of
 from everwrite.keys.sizes cimport element_bytes
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.json.json_format cimport (
-    JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, JSON_RUN, json_container_of, json_is_trace, json_last_step, json_order_of,
-    json_text_of,
+    JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, JSON_RUN, JSON_RUN_ARRAY_MAX, json_container_of, json_is_trace,
+    json_last_step, json_order_of, json_text_of,
 )
 from everwrite.types.json.json_runs cimport JsonRun, json_implied_write, json_run_of, json_run_write
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -556,7 +556,7 @@ cdef bint _has_unmasked_item(JsonView view, JsonNode array, RunItems implied) ex
     cdef JsonRun run
     cdef Walk walk
     cdef Slice rest
-    cdef size_t i
+    cdef size_t i, _i
     for i in range(keys.head.size if implied.size else 0):
         if keys.head.rows[i].origin != keys.own_origin:
             if not vector_covers(keys.background(), keys.head.rows[i].origin, keys.head.rows[i].context):
@@ -566,7 +566,9 @@ cdef bint _has_unmasked_item(JsonView view, JsonNode array, RunItems implied) ex
     cdef bytes step = b"", last = implied[implied.size - 1]
     try:
         view.open_walk(&walk, array.children_prefix())
-        while step < last and view.next_live(&walk, &rest):
+        for _i in range(JSON_RUN_ARRAY_MAX):     # only inserted items can exceed that
+            if step >= last or not view.next_live(&walk, &rest):
+                break
             step = b"[" + slice_bytes(rest)
             for run in implied.runs:
                 if run.selects(bytes_slice(step)):

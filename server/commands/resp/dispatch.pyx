@@ -256,7 +256,7 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
         elif writes and fault.offset == GROUP_BYTES_LIMIT:
             _refuse_large_group(call, mark)
         if groups:
-            status = steps_end(store, not (call.reply.failed or call.aborted)) or status
+            status = steps_end(store.keyspace, not (call.reply.failed or call.aborted)) or status
         if groups and (call.reply.failed or call.aborted or status < 0):
             atomic_rollback(store.keyspace)
         elif groups:

@@ -14,14 +14,13 @@ Thread safety: needs the store's lock.
 from libc.stdint cimport uint64_t
 
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Slice
 
 
 cdef void steps_begin(Keyspace keys) noexcept nogil
 # Call it before the atomic group ends. If the group `commits`, this writes the replacements.
 # Returns OK, or an error after which the group must roll back.
-cdef int steps_end(Store store, bint commits) noexcept nogil
+cdef int steps_end(Keyspace keys, bint commits) noexcept nogil
 
 # Whether this thread is tracking a group. If not, the functions below do nothing and return 0.
 cdef bint has_steps() noexcept nogil

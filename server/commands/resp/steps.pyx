@@ -3,13 +3,8 @@
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
-from everwrite.crdt.state cimport KIND_BITS, Head, Row, head_count, row_live, rows_find
-from everwrite.keys.generic cimport op_clear
-from everwrite.keys.increment_hints cimport find_increments, lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.replacements cimport op_end_replacement
-from everwrite.replica.rewriting cimport Content, content_free, content_init, op_create, op_read_content
-from everwrite.replica.store cimport Store
+from everwrite.keys.replacements cimport op_end_refill
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_of
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
@@ -52,7 +47,7 @@ cdef void steps_begin(Keyspace keys) noexcept nogil:
     ew_steps = steps
 
 
-cdef int steps_end(Store store, bint commits) noexcept nogil:
+cdef int steps_end(Keyspace keys, bint commits) noexcept nogil:
     global ew_steps
     cdef Steps* steps = <Steps*>ew_steps
     cdef int status = Status.OK
@@ -60,7 +55,7 @@ cdef int steps_end(Store store, bint commits) noexcept nogil:
         return Status.OK
     ew_steps = NULL
     if commits:
-        status = Status.ERR_MEMORY if steps.failed else _end_refills(store, steps)
+        status = Status.ERR_MEMORY if steps.failed else _end_refills(keys, steps)
     while steps.reads != NULL:
         tdelete((<void**>steps.reads)[0], &steps.reads, _compare_hashes)
     buffer_free(&steps.deletions)
@@ -69,38 +64,18 @@ cdef int steps_end(Store store, bint commits) noexcept nogil:
     return min(status, 0)
 
 
-cdef int _end_refills(Store store, const Steps* steps) noexcept nogil:
+cdef int _end_refills(Keyspace keys, const Steps* steps) noexcept nogil:
     cdef const Deletion* deletion
+    cdef Slice key
     cdef size_t left = steps.deletions.size // sizeof(Deletion)
     cdef int status = Status.OK
-    # Newest first: a key's replacement begins at its last delete, and `_end_refill` then skips the earlier ones.
+    # Newest first: a key's replacement begins at its last delete, and `op_end_refill` then skips the earlier ones.
     while left and status >= 0:
         left -= 1
         deletion = <const Deletion*>steps.deletions.data + left
-        status = _end_refill(store, slice_of(steps.names.data + deletion.start, deletion.size), deletion)
+        key = slice_of(steps.names.data + deletion.start, deletion.size)
+        status = op_end_refill(keys, key, deletion.after, deletion.replaces)
     return status
-
-
-cdef int _end_refill(Store store, Slice key, const Deletion* deletion) noexcept nogil:
-    cdef uint64_t after = deletion.after, origin = store.keyspace.own_origin
-    cdef Content content
-    cdef int status = store.keyspace.begin(key)
-    cdef const Head* head = &store.keyspace.head
-    if status < 0 or (head.replacement.dot.origin == origin and head.replacement.dot.timestamp > after):
-        return min(status, 0)
-    # Of concurrent winning deletes, the newer one already keeps only its own region's writes.
-    if not deletion.replaces and (status == 0 or store.keyspace.delete_wins(key)):
-        return Status.OK
-    # Increments and bit writes would survive if the replacement loses, so the key is written again with plain values.
-    cdef const Row* own = rows_find(head.rows, head.size, origin)
-    if status and not (head_count(head, KIND_BITS) or (own != NULL and row_live(own))):
-        status = 0 if lacks_increments(store.keyspace) else find_increments(store.keyspace)
-    content_init(&content)
-    if status > 0 and (status := op_read_content(store, key, False, &content)) > 0:
-        after = store.keyspace.last_timestamp()
-        status = min(op_clear(store.keyspace, key), 0) or op_create(store, key, &content)
-    content_free(&content)
-    return min(status, 0) or op_end_replacement(store.keyspace, key, after)
 
 
 cdef bint has_steps() noexcept nogil:

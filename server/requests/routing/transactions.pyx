@@ -243,7 +243,8 @@ cdef class Transactions:
             return
         reply_array(&writer, call.count + 1)
         _put_word(&writer, b"EW.VERSIONS")
-        _put_word(&writer, b"HISTORY")
+        # Only release 0.6 reads this word. It would take a session's dependencies for a change.
+        _put_word(&writer, b"STATE" if c.session.causal else b"HISTORY")
         reply_raw(&writer, t.keys.data + t.watched_bytes, t.keys.size - t.watched_bytes)
         if writer.failed:
             c.request.size = 0

@@ -185,18 +185,25 @@ class FreshListings:
         """
         count, deadline = self._coordination.partitions, trio.current_time() + seconds * WAITING_PART
 
+        def waits() -> bool:
+            return trio.current_time() < deadline or is_patient()
+
         async def ask(node: str, share: frozenset[int]) -> bytes | None:
             bitmap = bitmap_of(share, count)
             words = command(b"" if self._coordination.holds_all_keys and len(share) == count else bitmap, {})
             fresh = bitmap if at_leaders else None
-            return await self.ask(node, words, seconds, fresh=fresh, database=database, protocol=3)
+            while True:
+                reply = await self.ask(node, words, seconds, fresh=fresh, database=database, protocol=3)
+                # A shard waits by itself. An unsharded region looks for a stand-in again.
+                if reply != PARTIAL or self._coordination.holds_all_keys or not waits():
+                    return reply
 
         while True:
             if at_leaders and (relayed := await self.list_elsewhere(partial(command, b""), seconds, database, 3)):
                 replies = [relayed[1]]
             else:
                 replies = await self.cover(range(count), ask, seconds, at_leaders=at_leaders)
-            if PARTIAL not in replies or not (trio.current_time() < deadline or is_patient()):
+            if PARTIAL not in replies or not waits():
                 return replies
 
     async def list_elsewhere(

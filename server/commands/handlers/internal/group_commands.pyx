@@ -123,7 +123,8 @@ cdef int _has_changed(Store store, Call* call, Slice key, Slice version) noexcep
     if since & WAS_EXPIRED:
         # The removal of a key that had already expired is no change, and it writes no new dot.
         return not _covers(version, added.origin, added.timestamp) or (
-            head.has_register and not noops and not _covers(version, head.dot.origin, head.dot.timestamp)
+            head.has_register and not (noops and head.dot.origin == own)
+            and not _covers(version, head.dot.origin, head.dot.timestamp)
         )
     cdef size_t i
     for i in range(head.size):
@@ -136,7 +137,7 @@ cdef void run_versions(Store store, Call* call) noexcept nogil:
     cdef int status = Status.OK
     cdef Buffer version
     cdef size_t i = 2
-    if not is_word(call.args[1], b"HISTORY") and not is_word(call.args[1], b"STATE"):   # the latter from release 0.6
+    if not is_word(call.args[1], b"HISTORY") and not is_word(call.args[1], b"STATE"):
         reply_syntax_error(call.reply)
         return
     buffer_init(&version)
@@ -371,7 +372,7 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
     call.aborted |= trial
     cdef bint commits = fits and status >= 0 and not (call.reply.failed or call.aborted)
     if group.writes:
-        status = steps_end(store, commits) or status
+        status = steps_end(store.keyspace, commits) or status
     if group.writes and (status < 0 or not commits):
         atomic_rollback(store.keyspace)
     elif group.writes:

@@ -123,9 +123,7 @@ def test_an_empty_result_leaves_a_value_that_has_not_arrived(both, store):
 @pytest.mark.parametrize(
     ("refill", "read", "newer"),
     [
-        ("del k / hsetex k ex 500 fields 1 f 1 / hincrby k f @", "hget k f", b"3"),
-        ("""del k / json.set k $ '{"n":0}' / json.numincrby k $.n @""", "json.get k $.n", b"[2]"),
-        ("del k / setbit k 900000@ 1", "bitcount k", 1),
+        ("del k / setbit k 9000@ 1", "bitcount k", 1),
         ("del k / sunionstore k j / sadd k @", "scard k", 2),
         ("sunionstore k j / sadd k @ / sunionstore k j k / sadd k 0", "scard k", 3),
         ("zunionstore k 1 j / zincrby k @ x", "zscore k x", b"3"),
@@ -142,6 +140,22 @@ def test_a_refill_loses_with_its_increments_and_later_writes(both, refill, read,
     exchange(east.store, west.store)
     assert [region.run(read) for region in both] == [[newer]] * 2
     assert east.store.digest() == west.store.digest()
+
+
+@pytest.mark.parametrize(
+    ("refill", "read", "merged"),
+    [
+        ("hsetex k ex 500 fields 1 f 1 / hincrby k n 1", "hget k n", b"2"),
+        ("""json.set k $ '{"n":0}' / json.numincrby k $.n 1""", "json.get k $.n", b"[2]"),
+    ],
+    ids=["field ttl", "json"],
+)
+def test_some_refills_lose_only_in_part(both, refill, read, merged):
+    east, west = both
+    east.run(f"multi / del k / {refill} / exec")
+    west.after(east).run(f"multi / del k / {refill} / exec")
+    exchange(east.store, west.store)
+    assert [region.run(read) for region in both] == [[merged]] * 2
 
 
 def test_a_replacement_that_a_script_has_rolled_back_is_none(both):
