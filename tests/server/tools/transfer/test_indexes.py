@@ -271,11 +271,12 @@ def test_a_dry_run_only_counts(source, target):
     assert target.run("FT._LIST") == []
 
 
-def test_commands_of_a_replication_stream(source, target):
+def test_commands_of_a_replication_stream(source, target, request):
     chunks, report, position = [], Report(print), Position(exclusive=True)
     link = SimpleNamespace(received=0, replication_id="", next_chunk=lambda _: chunks and chunks.pop())
     copy, unregistered = Scanner(target, report), Registration(target.endpoint, "import", "a", "", report)
     guard = OverwriteGuard(copy, unregistered, report, (), overwrite=False)
+    request.addfinalizer(guard.close)
     indexes, checkpoint = IndexTransfer(source, [target], report), Checkpoint(target, "a")
     follower = Follower(link, Scanner(source, report), copy, checkpoint, position, position, guard, indexes, report)
 
