@@ -539,8 +539,10 @@ cdef class _Census:
                 self.it = self.store.keyspace.lsm.iterator()
                 status = Status.ERR_MEMORY if self.it == NULL else self.store.keyspace.lsm.seek(self.it, first)
             while self.store._check(status) == 1:
-                with Locked(self.store.keyspace), nogil:
+                with nogil:    # unlocks before it waits for the GIL, so that writers get their turn
+                    self.store.lock()
                     status = Status.ERR_CLOSED if self.store.errors.failed else self.some(status)
+                    self.store.unlock()
         finally:
             with Locked(self.store.keyspace), nogil:
                 if self.it != NULL:

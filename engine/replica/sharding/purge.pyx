@@ -107,9 +107,10 @@ cdef class Purger:
         if self.keys.displaced:
             if self.scan_at is not None and self.purge_leaves.keys() <= set(pending):
                 start, pending = self.scan_at, list(self.purge_leaves)
-            chosen = pending
-            bitmap = sum([1 << leaf for leaf in chosen]).to_bytes(LEAVES // 8, "little")
-            scope, scanned = PartitionSet(bitmap, LEAF_BITS, self.keys.placement), SCANNED_PER_KEY * keys_max
+            chosen, bitmap = pending, bytearray(LEAVES // 8)
+            for leaf in chosen:
+                bitmap[leaf >> 3] |= 1 << (leaf & 7)
+            scope, scanned = PartitionSet(bytes(bitmap), LEAF_BITS, self.keys.placement), SCANNED_PER_KEY * keys_max
             found, following = key_page(self.keys, start or b"", max(scanned, SCANNED_MIN), scope)
         else:
             chosen = pending[:max(1, keys_max * LEAVES // max(1, self.keys.live_keys))]

@@ -544,7 +544,8 @@ cdef class Sender:
             self._read_pull(now, *pulls.waiting.popleft())
         while pulls.answers and self._choose_committed(now, answer := pulls.answers[0]):
             for part in pulls.next_parts():
-                transactions = self._store.transaction_positions([part])
+                known, answer.transactions = answer.transactions, None  # only the first part has the head
+                transactions = self._store.transaction_positions([part]) if known is None else known
                 frames.append(self.session.encode(KeyState(answer.request.key, part, transactions)))
             if answer.is_large:
                 for each in pulls.answers:
@@ -568,21 +569,23 @@ cdef class Sender:
             self._pulls.paused_until = now + PULL_REPAIR_POLL_SECONDS
             return
         awaited = None if self.gate is None else self.gate.exported(now, now)
-        self._pulls.answers.append(QueuedAnswer(pull, parts_of(state), now, number, awaited))
+        self._pulls.answers.append(answer := QueuedAnswer(pull, parts_of(state), now, number, awaited))
+        if awaited is not None and not answer.is_large:
+            answer.transactions = self._store.transaction_positions([answer.parts[0]])
 
     def _choose_committed(self, double now, answer):
         """Whether a pull's answer has only committed writes by now. In this region it soon gets an older state."""
         outcome = answer.awaited is None or self.gate.pursue(now, answer.awaited)
-        if outcome is False:
+        if outcome is False and self.committed_states is None:
             raise PeerError("the state that it has pulled has writes that were not committed", cause="uncommitted")
-        if outcome is None:
+        if not outcome:
             waited, is_near = now - answer.began, self.committed_states is not None
             is_due = is_near and waited >= self.committed_states.pull_wait()
             if not is_due or (state := self._read_committed(answer, now)) is None:
                 check_wait(waited)
                 self._pulls.paused_until = max(self._pulls.paused_until, now + poll_delay(0 if is_near else waited))
                 return False
-            answer.parts = parts_of(state)
+            answer.parts, answer.transactions = parts_of(state), None
         answer.awaited = None
         return True
 

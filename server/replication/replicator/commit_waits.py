@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 import trio
 
 from everwrite.server.replication.leadership.commit_gate import Awaited, CommitGate
-from everwrite.server.replication.protocol.catchup.committed_states import poll_delay
 
 __all__ = ["CommitWaits"]
 
@@ -39,6 +38,6 @@ class CommitWaits:
         while (outcome := self.poll(awaited)) is None:
             if now >= began + seconds:
                 break
-            await trio.sleep(poll_delay(now - began))
+            await trio.sleep(min(max((now - began) / 2, 0.001), 0.1))
             now = trio.current_time()
         return bool(outcome)

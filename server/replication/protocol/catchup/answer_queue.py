@@ -25,6 +25,7 @@ class QueuedAnswer:
     began: float
     number: int  # of the `Ask`, or as in `CommittedStates.number`
     awaited: object = None  # the uncommitted writes in a pulled state
+    transactions: dict[int, int] | None = None  # of a small pulled state, as of its reading
     sent: int = 0
     taken: int = 0
 
