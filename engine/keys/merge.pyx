@@ -278,15 +278,18 @@ cdef int _follow_cut(Keyspace keys, const Change* change, uint64_t before, bint 
     """After a merge: hide exactly the writes before the key's cut. Those before `before` were hidden already."""
     cdef uint64_t cut = keys.head.lifetime.cut
     cdef bint is_state = change.flags & CHANGE_FULL_STATE
-    cdef int status = reveal_writes(keys, cut) if cut < before or is_state else Status.OK
+    cdef int i, status = reveal_writes(keys, cut) if cut < before or is_state else Status.OK
     if cut > before:
         status = status or hide_writes(keys, cut)
     elif cut and not is_state and (change.dot.timestamp < cut or hid_elements):
         status = status or split_named(keys, change, cut, change.dot.timestamp >= cut)
     if head_find(&keys.head, KIND_HIDDEN) != NULL and head_count(&keys.head, KIND_HIDDEN) == 0:
-        # Only floors can be left, which go back to their elements. The hidden kind is the last one.
+        # Only floors can be left, which go back to their elements.
         status = status or reveal_writes(keys, cut)
         keys.head.collection_count -= 1
+        for i in range(keys.head.collection_count):
+            if keys.head.collections[i].kind >= KIND_HIDDEN:
+                keys.head.collections[i] = keys.head.collections[i + 1]
     return status
 
 
