@@ -26,7 +26,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from everwrite.api.expiry import repair_all
 from everwrite.api.operations import Operations
 from everwrite.api.reconcile_messages import (
     ITEM,
@@ -614,23 +613,14 @@ def sync(a: Operations, b: Operations) -> Reconciled:
     # Once a store has taken a resync, its log serves nobody who lacks what was there before: streams come first.
     for sender, receiver in sorted(pairs, key=lambda pair: not covers(pair[1].applied, pair[0].key_horizons().highest)):
         _stream(sender, receiver)
-    _repair_expiry(a, b)
     asking, answering = Initiator(a), Responder(b)
     message: bytes | None = asking.start()
     while message is not None:
         message = asking.receive(answering.receive(message))
-    _repair_expiry(a, b)
     for sender, receiver in pairs:
         sender.report()
         _catch_up(sender, receiver)
     return asking.result
-
-
-def _repair_expiry(a: Database, b: Database) -> None:
-    """Exchange the repairs of expiry conflicts; one side's repair can call for one on the other."""
-    while repaired := [pair for pair in ((a, b), (b, a)) if repair_all(pair[0])]:
-        for sender, receiver in repaired:
-            _stream(sender, receiver)
 
 
 def _catch_up(sender: Database, receiver: Database) -> None:

@@ -5,9 +5,12 @@ from everwrite.replica.store import Store
 
 def may_expire_within(store: Store, milliseconds: int) -> bool: ...
 def count_expired(store: Store, limit: int = ..., scan: ReapScan | None = None) -> tuple[list[int], int, bool]: ...
-def reap_created(
-    store: Store, limit: int, bound: ExpiryBound, created_after: int, cursor: bytes, scan: ReapScan | None = None
-) -> tuple[int, bytes]: ...
-def reap_chosen(
-    store: Store, limit: int, bound: ExpiryBound, chosen: KeyFilter, cursor: bytes, scan: ReapScan | None = None
+def reap_some(
+    store: Store,
+    limit: int,
+    bound: ExpiryBound,
+    chosen: KeyFilter | None,
+    created_after: int,
+    cursor: bytes,
+    scan: ReapScan | None = None,
 ) -> tuple[int, bytes]: ...

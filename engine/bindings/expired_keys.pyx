@@ -43,28 +43,17 @@ def count_expired(Store store not None, int limit=TALLY_STEP, ReapScan scan=None
     return counts, totals.bytes + int(totals.elements * element_bytes), looked >= limit or missed
 
 
-def reap_created(
-    Store store not None, int limit, bound, uint64_t created_after, bytes cursor not None, ReapScan scan=None
+def reap_some(
+    Store store not None, int limit, bound, KeyFilter chosen, uint64_t created_after, bytes cursor not None,
+    ReapScan scan=None,
 ):
-    """Remove the expired strings that the store created, with their TTL, after the timestamp `created_after`.
+    """Remove the expired `chosen` keys and their fields, but not recent TTLs of other stores. With None, remove the
+    strings that the store created, with their TTL, after the timestamp `created_after`.
 
     `bound` is the `ExpiryBound` of the replicas that may have them. Looks at up to `limit` keys from `cursor`, which is
     empty at first, and returns their number and the next cursor. The caller commits. Raises StorageError.
     With a `scan` it stops before a key that is not in memory, and the scan is then `unfinished`.
     """
-    return _reap_some(store, limit, bound, None, created_after, cursor, scan)
-
-
-def reap_chosen(
-    Store store not None, int limit, bound, KeyFilter chosen not None, bytes cursor not None, ReapScan scan=None
-):
-    """As `reap_created`, for the `chosen` keys of any type and their fields. It skips recent TTLs of other stores."""
-    return _reap_some(store, limit, bound, chosen, 0, cursor, scan)
-
-
-cdef tuple _reap_some(
-    Store store, int limit, bound, KeyFilter chosen, uint64_t created_after, bytes cursor, ReapScan scan
-):
     cdef Vector seen
     cdef ReapBound native = ReapBound(bound.before_ms, &seen)
     cdef Buffer position

@@ -8,10 +8,16 @@ The change may be a full state that includes the renumbering; renumbered_states.
 Thread safety: needs the lock.
 """
 
+from libc.stdint cimport uint64_t
+
 from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.ttl.expiry_repairs cimport Repair
+
+
+cdef inline bint is_own(Keyspace keys, uint64_t origin) noexcept nogil:
+    return origin >> 16 == keys.own_origin >> 16
+
 
 cdef bint may_renumber(const Change* change) noexcept nogil     # cheap, and can be true in vain
 # Before the change is merged into the loaded key. None if it conflicts with nothing.
-cdef Repair renumbering_repair(Keyspace keys, const Change* change)
+cdef object renumbering_repair(Keyspace keys, const Change* change)

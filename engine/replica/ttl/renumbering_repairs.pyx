@@ -7,29 +7,33 @@ from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_WRITE, PART_ELEMENT, PART_ELEMENT_STATE, Change, Part, dot_at, floor_at, part_next,
 )
 from everwrite.crdt.clock cimport Dot, vector_dict
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.state cimport (
-    Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode, head_ttl_dot, row_live,
+    Head, Row, element_add_dot, element_decode, element_encode, element_live, head_context_dict, head_decode,
+    head_ttl_dot, row_live,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, copied, is_own
-from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_left, reader_of
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport (
+    Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, reader_left, reader_of,
+)
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, inserted_by, late_moves
-from everwrite.replica.ttl.expiry_repairs import entries_of
 from everwrite.replica.ttl.renumbered_states import LiveElement, Side, StatePlan
 
 cdef enum:
+    ENTRY_PAGE_BYTES = 256 << 10
     MOVED_NAME_BYTES_MIN = 256
     LONGEST_MOVED_BYTES_MIN = 1024
 
 
-cdef class MovedItems(Repair):
+cdef class MovedItems:
     """Leaves one copy of each item that still exists."""
 
     cdef int kind
@@ -38,20 +42,20 @@ cdef class MovedItems(Repair):
     cdef dict sources           # of the writes that depend on the survival of their old copy, its name
     cdef set causes             # dots: a replica must not remove one copy before it has the other
 
-    cdef int run(self, Keyspace keys) except -1:
+    def __call__(self, Keyspace keys not None):
         for name, source in self.sources.items():
-            checked(keys, keys.load_element(self.kind, bytes_slice(source)))
+            keys.errors.check(keys.load_element(self.kind, bytes_slice(source)))
             if not element_live(&keys.element):
                 self.writes.pop(name, None)     # the state has also brought a winning delete or a replacement
-        checked(keys, delta_begin(keys))
+        keys.errors.check(delta_begin(keys))
         for name in [*self.removals, *self.writes]:
-            checked(keys, keys.load_element(self.kind, bytes_slice(name)))
+            keys.errors.check(keys.load_element(self.kind, bytes_slice(name)))
             while self.causes:
                 origin, timestamp = self.causes.pop()
-                checked(keys, element_add_dot(&keys.element, Dot(origin, timestamp), empty_slice()))
+                keys.errors.check(element_add_dot(&keys.element, Dot(origin, timestamp), empty_slice()))
             value, flags = self.writes.get(name, b""), ELEMENT_WRITE * (name in self.writes)
-            checked(keys, put_element(keys, self.kind, bytes_slice(name), flags, bytes_slice(value), 0, True))
-        return 1 + checked(keys, delta_end(keys))
+            keys.errors.check(put_element(keys, self.kind, bytes_slice(name), flags, bytes_slice(value), 0, True))
+        keys.errors.check(delta_end(keys))
 
 
 cdef inline bint _may_be_moved(const Part* part) noexcept nogil:
@@ -82,6 +86,35 @@ cdef tuple _path_identity(tuple path):
     return tuple([identity_of(step[1:]) if step.startswith(b"[") else step for step in path])
 
 
+def _entries_of(Keyspace keys, int kind):
+    """Yield (name, stored bytes) of the loaded key's elements of one kind."""
+    start = b""
+    while start is not None:
+        entries, start = _page_of_entries(keys, kind, start)
+        yield from entries
+
+
+cdef tuple _page_of_entries(Keyspace keys, int kind, bytes start):
+    cdef Walk walk
+    cdef Slice name
+    cdef size_t size = 0
+    entries = []
+    try:
+        keys.errors.check(keys.walk_elements(kind, &walk))
+        keys.errors.check(put_bytes(&walk.edge, <const unsigned char*>start, len(start)))
+        while keys.errors.check(walk_next(&walk, keys.lsm, &name)):
+            if size > ENTRY_PAGE_BYTES:
+                return entries, slice_bytes(name)
+            keys.encoded.size = 0
+            keys.errors.check(walk_element(&walk, keys.lsm, &keys.their_element))
+            keys.errors.check(element_encode(&keys.their_element, &keys.encoded))
+            entries.append((slice_bytes(name), slice_bytes(buffer_slice(&keys.encoded))))
+            size += name.size + keys.encoded.size
+    finally:
+        walk_free(&walk, keys.lsm)
+    return entries, None
+
+
 cdef dict _live_elements(Keyspace keys, int kind, entries):
     """By path, the live ones with long names among pairs of name and encoded element."""
     cdef Reader r
@@ -90,7 +123,7 @@ cdef dict _live_elements(Keyspace keys, int kind, entries):
     for name, stored in entries:
         if len(name) < MOVED_NAME_BYTES_MIN:
             continue
-        checked(keys, element_decode(&keys.element, bytes_slice(stored)))
+        keys.errors.check(element_decode(&keys.element, bytes_slice(stored)))
         if not element_live(&keys.element):
             continue
         dots, writes = set(), set()
@@ -102,10 +135,10 @@ cdef dict _live_elements(Keyspace keys, int kind, entries):
             if row_live(&keys.element.rows[i]):
                 dots.add((keys.element.rows[i].origin, keys.element.rows[i].counter))
         keys.encoded.size = 0
-        checked(keys, put_written(kind, empty_slice(), &keys.element, &keys.encoded))
+        keys.errors.check(put_written(kind, empty_slice(), &keys.element, &keys.encoded))
         r = reader_of(buffer_slice(&keys.encoded))
         get_slice(&r)
-        found[(<DataType>DATA_TYPES[kind]).path_of(name)] = LiveElement(copied(get_slice(&r)), dots, writes)
+        found[(<DataType>DATA_TYPES[kind]).path_of(name)] = LiveElement(slice_bytes(get_slice(&r)), dots, writes)
     return found
 
 
@@ -127,9 +160,9 @@ cdef class Renumbering:
         self.removed, self.written, self.moves = {}, {}, {}
         while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind == (self.kind or part.kind):
             self.is_repair |= not (self.kind or part.flags)
-            self.kind, path = part.kind, (<DataType>DATA_TYPES[part.kind]).path_of(copied(part.name))
+            self.kind, path = part.kind, (<DataType>DATA_TYPES[part.kind]).path_of(slice_bytes(part.name))
             if part.flags == ELEMENT_WRITE:
-                self.written[_path_identity(path)] = path, copied(part.value)
+                self.written[_path_identity(path)] = path, slice_bytes(part.value)
             elif part.flags == 0:
                 dots = self.removed[path] = set()
                 for i in range(part.dot_count):
@@ -148,7 +181,7 @@ cdef class Renumbering:
     cdef dict held(self, Keyspace keys):
         """By path, the value of each live element in the array, and its updates that the change has not seen."""
         found, depth = {}, len(self.array)
-        for path, element in _live_elements(keys, self.kind, entries_of(keys, self.kind)).items():
+        for path, element in _live_elements(keys, self.kind, _entries_of(keys, self.kind)).items():
             if len(path) > depth and path[:depth] == self.array and path[depth].startswith(b"["):
                 found[path] = element.value, element.dots.difference(self.removed.get(path, ()))
         return found
@@ -195,14 +228,14 @@ cdef void _plan_for_state(Keyspace keys, const Change* change, MovedItems repair
     cdef const Head* head = &keys.theirs
     cdef Part part
     part_next(&r, &part)
-    checked(keys, head_decode(&keys.theirs, part.value))
+    keys.errors.check(head_decode(&keys.theirs, part.value))
     context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
     if not context or merge(context, head_context_dict(head)) == context:
         return     # nothing is concurrent
     # Without such a name nothing is copied, however large the state is.
     ahead = r
     while part_next(&ahead, &part) == 1:
-        if _may_be_moved(&part) and RENUMBERED_MARK in copied(part.name):
+        if _may_be_moved(&part) and RENUMBERED_MARK in slice_bytes(part.name):
             break
     else:
         return
@@ -210,10 +243,10 @@ cdef void _plan_for_state(Keyspace keys, const Change* change, MovedItems repair
     while part_next(&r, &part) == 1:
         if _may_be_moved(&part) and part.kind == (repair.kind or part.kind):
             repair.kind = part.kind
-            entries.append((copied(part.name), copied(part.value)))
+            entries.append((slice_bytes(part.name), slice_bytes(part.value)))
     if not any([RENUMBERED_MARK in name for name, _ in entries]):
         return
-    mine = Side(_live_elements(keys, repair.kind, entries_of(keys, repair.kind)), context)
+    mine = Side(_live_elements(keys, repair.kind, _entries_of(keys, repair.kind)), context)
     theirs = Side(_live_elements(keys, repair.kind, entries), head_context_dict(head))
     deletes = []
     # An override also writes old positions again, and sets the TTL.
@@ -232,10 +265,10 @@ cdef void _plan_for_state(Keyspace keys, const Change* change, MovedItems repair
         repair.writes[name], repair.sources[name] = value, (<DataType>DATA_TYPES[repair.kind]).name_of(source)
 
 
-cdef Repair renumbering_repair(Keyspace keys, const Change* change):
+cdef object renumbering_repair(Keyspace keys, const Change* change):
     cdef Renumbering renumbering = Renumbering()
     cdef MovedItems repair = MovedItems()
-    repair.key, repair.removals, repair.writes, repair.sources = copied(keys.loaded_key()), [], {}, {}
+    repair.removals, repair.writes, repair.sources = [], {}, {}
     try:
         if change.flags & CHANGE_FULL_STATE:
             _plan_for_state(keys, change, repair)

@@ -7,7 +7,7 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.bindings import access
-from everwrite.bindings.expired_keys import count_expired, reap_chosen, reap_created
+from everwrite.bindings.expired_keys import count_expired, reap_some
 from everwrite.bindings.freeing_steps import FreeingSteps
 from everwrite.crdt.key_filter import ALL_KEYS
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
@@ -107,7 +107,7 @@ def test_expiry_beside_an_absent_node_does_not_wait_for_the_device(tmp_path, is_
         disk.evict()
         for _ in range(30):
             if is_chosen:
-                _, cursor = reap_chosen(store, 50, bound, ALL_KEYS, cursor, scan)
+                _, cursor = reap_some(store, 50, bound, ALL_KEYS, 0, cursor, scan)
             else:
-                _, cursor = reap_created(store, 50, bound, 0, cursor, scan)
+                _, cursor = reap_some(store, 50, bound, None, 0, cursor, scan)
         assert (disk.stalls, scan.unfinished, count_expired(store)[0][0]) == ([], False, 0)

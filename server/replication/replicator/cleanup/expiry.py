@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import msgspec
 
 from everwrite.api.database import Database
-from everwrite.bindings.expired_keys import count_expired, reap_chosen, reap_created
+from everwrite.bindings.expired_keys import count_expired, reap_some
 from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.stability import report_name
@@ -115,7 +115,7 @@ class Expiry:
     def _reap_unseen(self, database: Database, unseen: Unseen, limit: int, until_ms: float) -> int:
         bound = unseen.bound._replace(before_ms=int(min(unseen.bound.before_ms, until_ms)))
         scan, cursor = self._unseen_scan, self._unseen_cursor
-        done, self._unseen_cursor = reap_created(database, limit, bound, unseen.created_after, cursor, scan)
+        done, self._unseen_cursor = reap_some(database, limit, bound, None, unseen.created_after, cursor, scan)
         self.uncommitted |= done > 0
         return limit if scan.unfinished else done
 
@@ -124,7 +124,7 @@ class Expiry:
         for name, (keys, bound, cursor) in self._restricted.items():
             if total < limit:
                 capped = bound._replace(before_ms=int(min(bound.before_ms, until_ms)))
-                done, following = reap_chosen(database, limit, capped, keys, cursor, self._restricted_scan)
+                done, following = reap_some(database, limit, capped, keys, 0, cursor, self._restricted_scan)
                 self._restricted[name], total = (keys, bound, following), total + done
                 if self._restricted_scan.unfinished:
                     self.uncommitted |= total > 0

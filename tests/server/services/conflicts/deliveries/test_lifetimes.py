@@ -76,20 +76,26 @@ def parsed(kind, replies):
     return value and value.decode(), ttl
 
 
+def differences_from_model(directory, histories, regions, meetings, ways, **options):
+    """By history, a way of delivery by which the engine does not show what the model does."""
+    differences, models = {}, None
+    for way in ways:
+        with new_world(directory / way.__name__, regions, "lww") as world:
+            results = world.run(histories, meetings, way, **options)
+        models = models or [modelled(history, regions, meetings, world) for history in histories]
+        for history, replies, expected in zip(histories, results, models, strict=True):
+            if (shown := [parsed(history.type, each) for each in replies]) != expected:
+                differences[str(history)] = f"{way.__name__} gives {shown} instead of {expected}"
+    return differences
+
+
 @pytest.mark.slow
 @every_schedule
 @every_way
 def test_the_engine_equals_the_model(tmp_path, way, regions, meetings):
     draw = Random(seed_range(1)[0] * len(WAYS) + WAYS.index(way))
     histories = [modelled_history(draw, regions) for _ in range(sized(150, 10_000))]
-    with new_world(tmp_path, regions, "lww") as world:
-        results = world.run(histories, meetings, way)
-    differences = {}
-    for history, replies in zip(histories, results, strict=True):
-        shown, expected = [parsed(history.type, each) for each in replies], modelled(history, regions, meetings, world)
-        if shown != expected:
-            differences[str(history)] = f"{shown} instead of {expected}"
-    assert differences == {}
+    assert differences_from_model(tmp_path, histories, regions, meetings, [way]) == {}
 
 
 # By name: a history of two regions, and one of a single region that must end with the same value.

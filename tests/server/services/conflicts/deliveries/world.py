@@ -37,8 +37,13 @@ class World:
         self.read_ms: list[int] = []
         self._set_time(NOW_MS)
 
-    def run(self, histories: Sequence[History], meetings: Meetings, way: Way) -> list[list[bytes]]:
-        """What each history's key shows after the last meeting, and again as its TTLs end."""
+    def run(
+        self, histories: Sequence[History], meetings: Meetings, way: Way, *, checks_stores: bool = True
+    ) -> list[list[bytes]]:
+        """What each history's key shows after the last meeting, and again as its TTLs end.
+
+        Without `checks_stores` it neither verifies nor compacts, and leaves `shown_apart` empty.
+        """
         names = list(islice(case_names(), len(histories)))
         reads = [(name, encoded(each.reads)) for name, each in zip(names, histories, strict=True)]
         self._send(names, [Step(0, each.setup) if each.setup else None for each in histories])
@@ -47,7 +52,7 @@ class World:
             region.store.raise_horizon(region.store.applied)
         for at in range(STEPS + 1):
             self._set_time(NOW_MS + (at + 1) * STEP_MS)
-            if at == STEPS:
+            if at == STEPS and checks_stores:
                 self.shown_apart = [run_cases(region, reads) for region in self.regions]
             for first, second in meetings.get(at, ()):
                 self._meet(way, self.regions[first].store, self.regions[second].store)
@@ -58,6 +63,10 @@ class World:
         for wait_ms in (0, *TTLS_MS[1:]):
             self._set_time(self._now_ms + wait_ms)
             self.read_ms.append(self._now_ms)
+            if not checks_stores:
+                self._reap(verifies=False)
+                shown.append(run_cases(self.regions[0], reads))
+                continue
             before = run_cases(self.regions[0], reads)
             self._reap()
             shown.append(run_cases(self.regions[0], reads))
@@ -97,10 +106,10 @@ class World:
         while message is not None:
             message = asking.receive(answering.receive(message))
 
-    def _reap(self) -> None:
+    def _reap(self, *, verifies: bool = True) -> None:
         """Remove what has expired. A key's hidden writes go first, and then those of an outlasted creation."""
         first, *others = (region.store for region in self.regions)
-        assert first.verify().ok, first.verify()
+        assert not verifies or first.verify().ok, first.verify()
         while first.reap_expired(1 << 30, bound=ExpiryBound(self._now_ms, first.applied), defer_foreign=False):
             pass
         for other in others:
