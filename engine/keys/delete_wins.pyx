@@ -166,9 +166,14 @@ cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
     cdef bint continues = not (stamp or ends_writes) and own != NULL and (
         own.basis & YIELD_MARK and not _is_row_stable(keys, own)
     )
+    # A new basis would shield this origin's replacement from a winning delete, but only where that arrives late.
+    cdef bint keeps_basis = (
+        sketch and own != NULL and 0 < own.basis < overwritten_at(head) and not _is_row_stable(keys, own)
+        and keys.delete_wins(keys.loaded_key())
+    )
     if effects and (restores or keys.yields_in(keys.loaded_key())) and not (deletes_win or is_plain):
         stamp |= STAMP_YIELDS | STAMP_ORDERED
-    elif continues or (sketch and effects == ADDS and not keys.is_serial):
+    elif continues or (sketch and effects == ADDS and not (keys.is_serial or keeps_basis)):
         stamp |= STAMP_YIELDS
     if stamp & STAMP_YIELDS:
         # Another home's basis would shield this origin's earlier updates only where a late delete has yet to arrive.

@@ -119,6 +119,15 @@ def test_regions_that_meet_after_every_step_act_as_one(tmp_path, way):
     assert [str(each) for each, one, other in zip(histories, alone, together, strict=True) if one != other] == []
 
 
+@pytest.mark.slow
+@every_way
+def test_a_winning_delete_removes_a_concurrent_new_filter_with_its_later_items(tmp_path, way):
+    text = "nothing; 0:A(del k) 2:C(bf.madd j x f@ / rename j k) 4:C(bf.add k @)"
+    count, meetings = SCHEDULES["three regions of which two meet twice"]
+    [(shown, *_)] = outcomes(tmp_path, [History.parse("bloom", text)], way, count, meetings, "delete-wins")
+    assert shown.startswith(b"+none")
+
+
 # By type, histories of three regions with what they show after the last meeting.
 THREE_REGIONS = [
     # The newer replacement survives a delete that has not seen it.
