@@ -278,7 +278,7 @@ cdef int _follow_cut(Keyspace keys, const Change* change, uint64_t before, bint 
     """After a merge: hide exactly the writes before the key's cut. Those before `before` were hidden already."""
     cdef uint64_t cut = keys.head.lifetime.cut
     cdef bint is_state = change.flags & CHANGE_FULL_STATE
-    cdef int i, status = reveal_writes(keys, cut) if cut < before or is_state else Status.OK
+    cdef int at, i, status = reveal_writes(keys, cut) if cut < before or is_state else Status.OK
     if cut > before:
         status = status or hide_writes(keys, cut)
     elif cut and not is_state and (change.dot.timestamp < cut or hid_elements):
@@ -286,10 +286,10 @@ cdef int _follow_cut(Keyspace keys, const Change* change, uint64_t before, bint 
     if head_find(&keys.head, KIND_HIDDEN) != NULL and head_count(&keys.head, KIND_HIDDEN) == 0:
         # Only floors can be left, which go back to their elements.
         status = status or reveal_writes(keys, cut)
+        at = head_find(&keys.head, KIND_HIDDEN) - &keys.head.collections[0]
         keys.head.collection_count -= 1
-        for i in range(keys.head.collection_count):
-            if keys.head.collections[i].kind >= KIND_HIDDEN:
-                keys.head.collections[i] = keys.head.collections[i + 1]
+        for i in range(at, keys.head.collection_count):
+            keys.head.collections[i] = keys.head.collections[i + 1]
     return status
 
 
