@@ -22,8 +22,10 @@ RETRY_SECONDS: Final = 0.1
 _FATAL: Final = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK)
 
 
-async def accept[Stream: trio.abc.Stream](listener: trio.abc.Listener[Stream]) -> list[Stream | trio.SocketStream]:
-    """Wait for a connection, and return it with those that came with it, AT_ONCE at most.
+async def accept[Stream: trio.abc.Stream](
+    listener: trio.abc.Listener[Stream], room: Callable[[], int] = lambda: AT_ONCE
+) -> list[Stream | trio.SocketStream]:
+    """Wait for a connection, and return it with those that came with it, up to `room()` and AT_ONCE.
 
     While the process is out of descriptors or buffers, connections wait in the backlog; that is logged once.
     Raises `OSError` only if the listener is unusable.
@@ -40,7 +42,7 @@ async def accept[Stream: trio.abc.Stream](listener: trio.abc.Listener[Stream]) -
                 logger.warning("accept failed, and is retried: %s [event=accept_failed]", error)
                 logged = True
             await trio.sleep(RETRY_SECONDS)
-    return [*streams, *backlog(listener, AT_ONCE - 1)]
+    return [*streams, *backlog(listener, min(room(), AT_ONCE) - 1)]
 
 
 def backlog[Stream: trio.abc.Stream](listener: trio.abc.Listener[Stream], count_max: int) -> list[trio.SocketStream]:

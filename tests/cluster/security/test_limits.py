@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import redis
 
+from everwrite.server.common.process.descriptors import client_budget
 from tests.cluster.processes import HOST, READY_SECONDS, Node, http_get, running_region
 from tests.support import eventually
 
@@ -57,8 +58,11 @@ def test_excess_clients_are_refused_and_the_store_goes_on(tmp_path: Path) -> Non
                 for each in busy:
                     selector.register(each, selectors.EVENT_READ, each)
                 assert b"too_many_connections" in selector.select(READY_SECONDS)[0][0].data.recv(1000)
+            before = node.process.num_fds()
             for _ in range(260):
                 connect(node.http_port)
+            assert client.ping()
+            assert node.process.num_fds() <= before + client_budget(256, peers=0).http_sockets
             assert all(accepts(client, f"key-{number}") for number in range(20))
         eventually(lambda: http_get(node.http_port, "/readyz")[0] == 200, seconds=READY_SECONDS)
         with node.client() as late:

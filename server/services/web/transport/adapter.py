@@ -138,18 +138,22 @@ class HttpServer:
         self.stopped = True
 
     async def _accept(self, listener: trio.abc.Listener[trio.abc.Stream], connections: trio.Nursery) -> None:
+        def room() -> int:
+            # Unlike the counter, the tasks include sockets that have just been accepted or are being closed.
+            return self.limits.sockets_max - len(connections.child_tasks)
+
         async with listener:
             try:
                 while True:
-                    if self.counters.connections >= self.limits.sockets_max:
+                    if room() <= 0:
                         await trio.sleep(SOCKETS_WAIT_SECONDS)
                         continue
-                    for stream in await accept(listener):
+                    for stream in await accept(listener, room):
                         connections.start_soon(self.handle, stream)
             finally:
                 if self.draining.is_set():
                     # Closing the listener would reset these, and their clients may have sent a request.
-                    for late in backlog(listener, self.limits.sockets_max - self.counters.connections):
+                    for late in backlog(listener, room()):
                         connections.start_soon(self.handle, late)
 
     async def handle(self, stream: trio.abc.Stream) -> None:
