@@ -8,9 +8,12 @@ from tests.combination.returns import ROUNDS, ReturnPlan, Returns, Round
 pytestmark = pytest.mark.xdist_group("cluster")
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
-    "rounds", [(Round("resync", "leader", kill=False),), ROUNDS], ids=["resync at the leader", "all"]
+    "rounds",
+    [
+        pytest.param((Round("resync", "leader", kill=False),), id="resync at the leader", marks=pytest.mark.slow),
+        pytest.param(ROUNDS, id="all", marks=pytest.mark.soak),
+    ],
 )
 def test_no_client_gets_an_error_while_a_region_returns(rounds, tmp_path):
     run = Returns(ReturnPlan(2, rounds), tmp_path).execute()

@@ -22,6 +22,7 @@ from tests.support.sampling import FIRST_SEED, sized
 CUT_SECONDS, HEALED_SECONDS = sized((8, 2), (12, 4))
 SECONDS = 150
 
+SAMPLE = [("home.leader", "both", "dropped")]
 BINDING = [*product(POSITIONS, FAR_ENDS, CUTS[:1])]
 OTHER_WAYS = [*product(POSITIONS, FAR_ENDS, CUTS[1:])]
 
@@ -78,10 +79,11 @@ def observe(history, phase, start, seconds):
 
 def cases():
     """A soak runs every position and far end with dropped packets, and a seeded sample of the other ways."""
-    return [pytest.param(*each, id="-".join(each)) for each in (*BINDING, *Random(FIRST_SEED).sample(OTHER_WAYS, 4))]
+    rest = [each for each in BINDING if each not in SAMPLE] + Random(FIRST_SEED).sample(OTHER_WAYS, 4)
+    marked = [*((each, pytest.mark.slow) for each in SAMPLE), *((each, pytest.mark.soak) for each in rest)]
+    return [pytest.param(*each, id="-".join(each), marks=mark) for each, mark in marked]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("position", "far", "how"), cases())
 def test_a_node_without_some_links_stops_nothing(cluster, position, far, how):
     with closing(LinkLoad(cluster, f"{position}-{far}-{how}")) as load:

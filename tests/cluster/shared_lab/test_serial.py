@@ -224,8 +224,8 @@ def test_a_bucket_may_be_serial(tmp_path: Path) -> None:
             assert client.get("lock:n") == b"1"
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
 def test_an_order_explains_all_answers_whatever_nodes_go_through(tmp_path: Path, nodes: int) -> None:
     with running_lab(tmp_path, nodes=nodes) as lab:
         eventually(lambda: succeeds(serially(lab, FIRST), "ready"), what="the regions take part")
