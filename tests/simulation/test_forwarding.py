@@ -5,8 +5,8 @@ from itertools import pairwise, product
 import pytest
 import trio
 
-from everwrite.server.requests.homes.forwarding.entries import HomeEntries
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
+from everwrite.server.requests.homes.forwarding.paths import HomePaths
 from everwrite.server.requests.homes.forwarding.server import HomeServer
 from tests.simulation.harness.disks import EngineDisk
 from tests.simulation.harness.failover import FailoverNode
@@ -16,6 +16,8 @@ from tests.simulation.scenarios.ordering import PREFIX, QUEUE, OrderingScenario
 from tests.support.sampling import seed_range, sized
 
 pytestmark = pytest.mark.slow
+
+FAILOVER_SECONDS = 10
 
 
 def test_histories_are_linearizable():
@@ -118,12 +120,31 @@ def test_a_reply_is_given_up_if_its_relay_cannot_supply_the_log(monkeypatch):
     assert "WRITETIMEOUT" in str(replies[1])
 
 
+def test_a_command_that_never_reached_a_lost_home_of_one_node_runs_at_the_new_home():
+    cluster, replies = Served((1, 1, 1), 1), []
+    home, client, third = cluster.nodes
+    cluster.send(client, [[b"RPUSH", QUEUE, b"a"]], replies.append)
+    cluster.wait(2)
+    cluster.network.cut(home, client)
+    cluster.network.cut(home, third)
+    # A simulated client's timeout is its deadline, which has to outlast the failover.
+    client.path.send_pipeline([[b"RPUSH", QUEUE, b"b"]], 0, FAILOVER_SECONDS, replies.append)
+    cluster.wait(FAILOVER_SECONDS)
+    assert replies == [[1], [2]]
+
+
+@pytest.mark.parametrize(("tunnelled", "may_relay"), [("", False), ("home", True), ("third", True)])
+def test_nothing_is_relayed_with_residency_rules_or_through_kafka(tunnelled, may_relay):
+    paths = HomePaths(lambda: {"home": [], "third": ["third/b"]}, tunnelled.__eq__, lambda: may_relay)
+    assert (paths.choose(0, "home", "a"), paths.is_relayed("home")) == (None, False)
+
+
 def test_a_short_deadline_does_not_start_a_relay():
-    entries = HomeEntries(lambda: {"home": ["home/a"], "third": ["third/b"]}, lambda _: False, lambda: True)
-    entries.failed(0.05, "home", entries.choose(0, "home", "a"), 0)
-    assert entries.choose(1, "home", "a").node == "home/a"
-    entries.failed(3, "home", entries.choose(1, "home", "a"), 1)
-    assert [entries.choose(now, "home", "a").node for now in (3, 7, 9)] == ["third/b", "third/b", "home/a"]
+    paths = HomePaths(lambda: {"home": ["home/a"], "third": ["third/b"]}, lambda _: False, lambda: True)
+    paths.failed(0.05, "home", paths.choose(0, "home", "a"), 0)
+    assert paths.choose(1, "home", "a").node == "home/a"
+    paths.failed(3, "home", paths.choose(1, "home", "a"), 1)
+    assert [paths.choose(now, "home", "a").node for now in (3, 7, 9)] == ["third/b", "third/b", "home/a"]
 
 
 @pytest.mark.parametrize("seed", seed_range(sized(1, 5)))

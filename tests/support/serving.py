@@ -29,9 +29,9 @@ from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.deferred.previous_release import PreviousRelease
 from everwrite.server.requests.deferred.stages import Stages
 from everwrite.server.requests.homes.fence_guard import FenceGuard
-from everwrite.server.requests.homes.forwarding.entries import HomeEntries
 from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
 from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
+from everwrite.server.requests.homes.forwarding.paths import HomePaths
 from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.pubsub.router import Router
@@ -295,8 +295,8 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     store, frontend = host.store, host.frontend
     parts = HomeParts(store, "local", {}, coordination, remote, arrivals=arrivals, changed=frontend.set_homes)
     homes, logs = parts.homes, RegionLogs(store, arrivals, coordination, remote, parts.homes, bool)
-    entries = HomeEntries(dict, bool, bool)
-    forwarder = HomeForwarder(store, frontend, homes, logs, remote, entries, earliest_ms=int, is_served=bool)
+    paths = HomePaths(dict, bool, bool)
+    forwarder = HomeForwarder(store, frontend, homes, logs, remote, paths, earliest_ms=int, is_served=bool)
     guard = FenceGuard(store, coordination, homes, Generations(homes.table))
     fetches = Fetches(
         store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=TIMEOUT_SECONDS,

@@ -14,9 +14,9 @@ from everwrite.server.replication.replicator.background_pace import BackgroundPa
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
 from everwrite.server.replication.replicator.network.transport import Transport
 from everwrite.server.requests.homes.fence_guard import FenceGuard
-from everwrite.server.requests.homes.forwarding.entries import HomeEntries
 from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
 from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
+from everwrite.server.requests.homes.forwarding.paths import HomePaths
 from everwrite.server.requests.homes.forwarding.server import HomeServer
 from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.homes.home_table import HomeTable
@@ -146,14 +146,14 @@ class Routing:
             store, messaging.arrivals, coordination, remote, homes,
             lambda positions: transport.perform(replicator.request_backfills(trio.current_time(), positions)),
         )  # fmt: skip
-        entries = HomeEntries(core.reachable_members, tunnelled, lambda: core.membership.relays_logs)
+        paths = HomePaths(core.reachable_members, tunnelled, lambda: core.membership.relays_logs)
         self.forwarder = HomeForwarder(
-            store, frontend, homes, logs, remote, entries, earliest_ms=self._earliest_ms,
+            store, frontend, homes, logs, remote, paths, earliest_ms=self._earliest_ms,
             is_served=lambda: replicator.version.current.release >= Release(0, 7) or bool(homes.table.order_moves()),
         )  # fmt: skip
         outbound.away_watchers.append(self.forwarder.send_batch)
         self.home_server = HomeServer(
-            frontend, coordination, remote, homes.table, logs, entries, self.recovery, replicator.peers.is_congested
+            frontend, coordination, remote, homes.table, logs, paths, self.recovery, replicator.peers.is_congested
         )
 
     def _earliest_ms(self) -> int:

@@ -31,7 +31,6 @@ from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.messages import Forward
 from everwrite.server.replication.protocol.wire.request_flags import BLOCKING, CONTEXT, LEADERLESS, RELAY
 from everwrite.server.replication.protocol.wire.request_kinds import AT_HOME
-from everwrite.server.requests.homes.forwarding.entries import HomeEntries
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
 from everwrite.server.requests.homes.forwarding.leaders import HomeLeaders
 from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_effect
@@ -49,6 +48,7 @@ from everwrite.server.requests.homes.forwarding.messages import (
     Status,
     Wait,
 )
+from everwrite.server.requests.homes.forwarding.paths import HomePaths
 from everwrite.server.requests.homes.forwarding.server import KEPT_SECONDS, UNKNOWN_OUTCOME
 from everwrite.server.requests.homes.forwarding.unclaimed_pops import UnclaimedPops
 from everwrite.server.requests.homes.homes import Homes, refused
@@ -113,7 +113,7 @@ class HomeForwarder:
         homes: Homes,
         logs: RegionLogs,
         remote: Remote,
-        entries: HomeEntries,
+        paths: HomePaths,
         *,
         earliest_ms: Callable[[], int],
         is_served: Callable[[], bool],
@@ -126,7 +126,7 @@ class HomeForwarder:
         self.leaders = HomeLeaders()
         self.is_enabled, self._is_served = False, is_served
         self._store, self._frontend, self._homes, self._table = store, frontend, homes, homes.table
-        self._logs, self._remote, self._entries, self._earliest_ms = logs, remote, entries, earliest_ms
+        self._logs, self._remote, self._paths, self._earliest_ms = logs, remote, paths, earliest_ms
         self._stand_in_pause = 0, -math.inf  # until a drain or restore with this epoch, or this time
         self._attempts = itertools.count(remote.request_base)
         self._settled: defaultdict[tuple[str, str], list[int]] = defaultdict(list)  # by region and node
@@ -172,19 +172,19 @@ class HomeForwarder:
     async def _ask(self, home: str, request: Request, seconds: float = ANSWER_SECONDS) -> Result | None:
         """The home's answer. None: there is none, and it may have acted on the request."""
         outcome, began = Outcome(None, sent=False), trio.current_time()
-        if (entry := self._entries.choose(began, home, request.node)) is not None:
+        if (hop := self._paths.choose(began, home, request.node)) is not None:
             payload = msgspec.msgpack.encode(request)
-            if entry.relays:
-                payload = msgspec.msgpack.encode(Relay(request.node, home, entry.turn, payload))
-            outcome = await self._remote.ask(entry.node, AT_HOME, payload, seconds)
+            if hop.is_relay:
+                payload = msgspec.msgpack.encode(Relay(request.node, home, hop.turn, payload))
+            outcome = await self._remote.ask(hop.node, AT_HOME, payload, seconds)
             if outcome.data is not None:
                 result = RESULTS.decode(outcome.data)
                 if result.leaders is not None and self.leaders.learn(home, result.leaders):
-                    self._entries.recovered(home)
+                    self._paths.recovered(home)
                     self._route()
                 return result
-            self._entries.failed(trio.current_time(), home, entry, began)
-        if not self._entries.nodes_of(home) and self.leaders.learn(home, ()):
+            self._paths.failed(trio.current_time(), home, hop, began)
+        if not self._paths.nodes_of(home) and self.leaders.learn(home, ()):
             self._lags.pop(home, None)
             self._route()
         return _NOT_RUN if isinstance(request, Run) and not outcome.sent else None
@@ -213,7 +213,7 @@ class HomeForwarder:
             why = "no node of this region can run the write"
         elif home == self._table.region:
             why = self._table.obstacle(keys)
-        elif self._entries.tunnelled(home):
+        elif self._paths.tunnelled(home):
             return refused(
                 f"a write needs a direct link to the home region of the key, but this node reaches {home} through "
                 f"Kafka; nothing was done: write it in {home}{'' if owner else ', or set ordering = local'} "
@@ -233,7 +233,7 @@ class HomeForwarder:
         # An order row is about to be made or moved, unless its node has yet to be confirmed.
         is_placed = home == self._table.region and not self._homes.home_of_all(keys) and self._table.confirmed
         fails_over = is_placed or any(move.voters for move in rows)
-        may_pass = (fails_over or home in self._lags or self.is_paused(home)) and not self._entries.tunnelled(home)
+        may_pass = (fails_over or home in self._lags or self.is_paused(home)) and not self._paths.tunnelled(home)
         return error_reply(self.failure(keys)), may_pass
 
     def check_residency(self, home: str, keys: Sequence[bytes]) -> None:
@@ -459,18 +459,18 @@ class HomeForwarder:
             if (later := await self._ask(shipment.home, Look(""))) is not None and later.status is Status.RAN:
                 frontier = frontier.after_failovers(later.frontier)
                 # A relay may pass requests on, and yet be unable to supply the log.
-                heard_at = heard_at if self._via(shipment.home, frontier).relayed else trio.current_time()
+                heard_at = heard_at if self._paths.is_relayed(shipment.home) else trio.current_time()
         if (result.congested or result.status is Status.BEHIND) and trio.current_time() < began + KEEPING_UP_SECONDS:
             self._keeps_up_until[shipment.home] = trio.current_time() + 2 * KEEPING_UP_SECONDS
         return True
 
     def _via(self, home: str, frontier: Frontier) -> Frontier:
         """A frontier that says whether the logs between this region and a home have to be relayed."""
-        return replace(frontier, relayed=bool(self._entries.relays(trio.current_time(), home)))
+        return replace(frontier, relayed=self._paths.is_relayed(home))
 
     def relay_regions(self) -> list[str]:
         """The regions through which commands reach a home when its link is lost."""
-        return [self._table.region, *found] if self.is_enabled and (found := self._entries.relay_regions()) else []
+        return [self._table.region, *found] if self.is_enabled and (found := self._paths.relay_regions()) else []
 
     def _cut_of(self, shipment: _Shipment) -> int | None:
         """If its home was deposed since: the timestamp above which the new home lacks its leader's writes."""

@@ -91,7 +91,7 @@ class Relay(Request, frozen=True, tag=6):
     """Asks a node of a third region to pass an encoded request for `node` on to its home."""
 
     home: str
-    turn: int  # as in `Entry`
+    turn: int  # as in `Hop`
     request: bytes
 
 

@@ -34,8 +34,8 @@ from everwrite.server.requests.homes.forwarding.traces import trace_for
 from everwrite.server.requests.rpc.rpc import no_answer, not_done, seconds_until
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.homes.forwarding.entries import HomeEntries
     from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
+    from everwrite.server.requests.homes.forwarding.paths import HomePaths
     from everwrite.server.requests.homes.home_table import HomeTable
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.reply_recovery import ReplyRecovery
@@ -84,12 +84,12 @@ class HomeServer:
         remote: Remote,
         table: HomeTable,
         logs: RegionLogs,
-        entries: HomeEntries,
+        paths: HomePaths,
         recovery: ReplyRecovery | None,
         is_congested: Callable[[float, str], bool],
     ) -> None:
         self._frontend, self._coordination, self._remote, self._table = frontend, coordination, remote, table
-        self._logs, self._entries, self._recovery, self._is_congested = logs, entries, recovery, is_congested
+        self._logs, self._paths, self._recovery, self._is_congested = logs, paths, recovery, is_congested
         self._attempts: dict[int, _Attempt] = {}
         self._waits: dict[tuple[int, int], int] = {}  # tokens by sender and number
         self._regions: dict[str, int] = {}  # numbers for the reactor
@@ -111,7 +111,7 @@ class HomeServer:
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         asked, deadline = REQUESTS.decode(payload), trio.current_time() + seconds * OWN_PART
         if isinstance(asked, Relay):
-            node = self._entries.onward(asked.home, asked.node, asked.turn)
+            node = self._paths.onward(asked.home, asked.node, asked.turn)
             if node is not None and (answer := await self._call(node, asked.request, deadline)):
                 return answer
             raise not_done(f"this node has no link to {asked.home}")

@@ -54,3 +54,27 @@ def test_a_reply_waits_for_a_silent_leader_only_if_that_has_other_keys(is_sharde
             nursery.cancel_scope.cancel()
 
     trio.run(main)
+
+
+@pytest.mark.parametrize(("writer", "status"), [(Logs.origin, Status.RAN), (Logs.origin + 1, Status.NOT_RUN)])
+def test_a_home_of_one_node_refuses_an_attempt_that_was_meant_for_its_earlier_process(writer, status):
+    remote, leadership = (
+        SimpleNamespace(servers={SESSION: run_command}),
+        SimpleNamespace(shown=SimpleNamespace(leased=0)),
+    )
+    coordination = SimpleNamespace(
+        node="n", holds_all_keys=True, leadership=leadership, partitions=1, partition_bits=0, shares=dict,
+        living_neighbours=list,
+    )  # fmt: skip
+    server = HomeServer(None, coordination, remote, None, Logs(), None, None, lambda *_: False)
+    run = Run("n", 7, "away", Level.LOCAL_QUORUM, Origin(), b"command", Frontier(), None, [], writer)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.run)
+            await trio.testing.wait_all_tasks_blocked()
+            answer = await remote.servers[AT_HOME](msgspec.msgpack.encode(run), 5)
+            nursery.cancel_scope.cancel()
+        return RESULTS.decode(answer)
+
+    assert trio.run(main).status is status

@@ -1,0 +1,95 @@
+"""Chooses the first hop of a request to another region: one of its nodes, or a relay in a third region. Sans-I/O."""
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+__all__ = ["HomePaths", "Hop"]
+
+# After an unanswered request, further ones enter the home through another of its nodes for so long.
+AVOID_SECONDS: Final = 30.0
+# A shorter wait says more about the request's deadline than about the link.
+SILENCE_SECONDS: Final = 1.5
+# After such a silence, requests first go through a third region for so long. A silent link has been closed by then.
+RELAY_SECONDS: Final = 5.0
+
+
+class Hop(NamedTuple):
+    """The node that gets a request first. `turn` counts the failures before this choice."""
+
+    node: str
+    turn: int
+    is_relay: bool = False
+
+
+@dataclass(slots=True)
+class _Path:
+    turn: int = 0
+    avoid_until: float = -math.inf
+    relay_until: float = -math.inf
+    is_relayed: bool = False
+
+
+class HomePaths:
+    """The path to each home, chosen by the links and by the failures of earlier requests.
+
+    `regions()` gives the other regions' reachable nodes. A region that is `tunnelled` through Kafka takes no requests.
+    `may_relay()`: whether third regions can also relay the logs that a command and its reply wait for.
+    """
+
+    def __init__(
+        self,
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        tunnelled: Callable[[str], bool],
+        may_relay: Callable[[], bool],
+    ) -> None:
+        self._regions, self.tunnelled, self._may_relay = regions, tunnelled, may_relay
+        self._paths = defaultdict[str, _Path](_Path)
+
+    def nodes_of(self, region: str) -> Sequence[str]:
+        """The nodes of a region that this node can send requests to."""
+        return () if self.tunnelled(region) else self._regions().get(region, ())
+
+    def relay_regions(self) -> list[str]:
+        """The other regions that can relay for this node."""
+        return [*filter(self.nodes_of, self._regions())] if self._may_relay() else []
+
+    def is_relayed(self, home: str) -> bool:
+        """Whether a home's requests go through a third region, as of the last choice or failure."""
+        return self._paths[home].is_relayed
+
+    def choose(self, now: float, home: str, node: str) -> Hop | None:
+        """The first hop of a request to a node of a home. None: there is no path."""
+        path, nodes = self._paths[home], self.nodes_of(home)
+        relays = self._relays(home) if now < path.relay_until or not nodes else []
+        path.is_relayed = bool(relays)
+        if relays:
+            return Hop(relays[path.turn % len(relays)], path.turn, is_relay=True)
+        if (named := f"{home}/{node}") in nodes and now >= path.avoid_until:
+            return Hop(named, path.turn)
+        return Hop(nodes[path.turn % len(nodes)], path.turn) if nodes else None
+
+    def _relays(self, home: str) -> list[str]:
+        regions = () if self.tunnelled(home) else self.relay_regions()
+        return [each for region in regions if region != home for each in self.nodes_of(region)]
+
+    def onward(self, home: str, node: str, turn: int) -> str | None:
+        """Where a relay sends a request. It avoids the named node, whose failure may be why the sender relays."""
+        nodes = self.nodes_of(home)
+        nodes = [each for each in nodes if each != f"{home}/{node}"] or nodes
+        return nodes[turn % len(nodes)] if nodes else None
+
+    def failed(self, now: float, home: str, hop: Hop, sent_at: float) -> None:
+        """A request got no answer through this hop."""
+        path = self._paths[home]
+        path.turn, path.avoid_until = hop.turn + 1, now + AVOID_SECONDS
+        if hop.is_relay:
+            path.relay_until = -math.inf
+        elif now - sent_at >= SILENCE_SECONDS:
+            path.relay_until, path.is_relayed = now + RELAY_SECONDS, bool(self._relays(home))
+
+    def recovered(self, home: str) -> None:
+        """The home has new leaders, which are worth trying directly."""
+        self._paths[home].avoid_until = self._paths[home].relay_until = -math.inf
