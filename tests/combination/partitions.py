@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import chain
@@ -48,9 +49,9 @@ def _totals(connection):
 
 
 @contextmanager
-def resync_of_transfers(cluster, region, page_bytes=5000):
+def resync_of_transfers(cluster, region, page_bytes=5000, source=FIRST_REGION):
     """Have `region` get transfers by a slow resync. Yields the function that tells whether a node has all keys."""
-    here, keys = partial(cluster.command, FIRST_REGION, DATABASE), [*KEYS, *PAGES, *chain(*MARKS)]
+    here, keys = partial(cluster.command, source, DATABASE), [*KEYS, *PAGES, *chain(*MARKS)]
 
     def has_all(node):
         with Connection(node, DATABASE, "ONE") as connection:
@@ -60,7 +61,7 @@ def resync_of_transfers(cluster, region, page_bytes=5000):
     until(lambda: cluster.command(region, DATABASE, "EXISTS", *KEYS) == len(KEYS), "the accounts replicate")
     size = cluster.command(region, DATABASE, "DBSIZE") + len(keys) - len(KEYS)
     cluster.network.block(links := links_of(cluster, region))
-    with Connection(cluster.first_up(FIRST_REGION), DATABASE) as connection:
+    with Connection(cluster.first_up(source), DATABASE) as connection:
         for (account, savings), marks in zip(PAIRS, MARKS, strict=True):
             writes = ("DECRBY", account, 30), ("INCRBY", savings, 30), *(("HSET", mark, "n", 1) for mark in marks)
             connection.pipeline([("MULTI",), *writes, ("EXEC",)])
@@ -95,6 +96,43 @@ def totals_in_a_resync(cluster, region):
     with resync_of_transfers(cluster, region) as has_all:
         until(has_transfers, "the transfers arrive")
     return totals
+
+
+def listings_of_a_sharded_resync(cluster, region, source):
+    """How many marks SCAN, KEYS and DBSIZE show at each node of a sharded region, once its resync has brought any."""
+    nodes = cluster.up(region)
+    others = cluster.command(region, DATABASE, "DBSIZE") + len(KEYS) + len(PAGES)
+
+    def scan(connection):
+        cursor, found = None, set()
+        while cursor != b"0":
+            cursor, more = connection.call("SCAN", cursor or 0, "MATCH", "?:mark:*", "COUNT", 1000)
+            found.update(more)
+        return len(found)
+
+    def keys(connection):
+        return len(connection.call("KEYS", "?:mark:*"))
+
+    def count(node, listing, level="LOCAL_QUORUM"):
+        with Connection(node, DATABASE, level) as connection:
+            return listing(connection)
+
+    def answer(node, listing):
+        return until(lambda: [count(node, listing)], "the listing is answered")[0]
+
+    listings = scan, keys, lambda connection: connection.call("DBSIZE") - others
+    with resync_of_transfers(cluster, region, 30_000, source), ThreadPoolExecutor(len(nodes) * len(listings)) as pool:
+        until(lambda: all(count(node, keys, "ONE") >= len(MARKS) for node in nodes), "the resync has begun")
+        counts = [pool.submit(answer, node, listing) for node in nodes for listing in listings]
+        return {each.result() for each in counts}
+
+
+def sharded_resync(run, rng, fault):
+    source = rng.choice(run.cluster.regions[1:])
+    if (counts := listings_of_a_sharded_resync(run.cluster, FIRST_REGION, source)) != {2 * len(MARKS)}:
+        run.report("the listings of a sharded region wait for a resync", FIRST_REGION, repr(counts))
+    with fault:
+        run.load.advance()
 
 
 def cut_log(node):

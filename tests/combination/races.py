@@ -10,7 +10,8 @@ from tests.combination.findings import until
 
 DATABASE = 14  # no lane has it
 OLD = [f"old{number}" for number in range(2000)]
-KEYS = "visitors", "mailed", "stock", "profile", "login", "{top}", "{top}:base"
+KEYS = "visitors", "mailed", "stock", "profile", "login", "{top}", "{top}:base", "created", "edited"
+ITEMS = 600  # stored in blocks
 
 
 def is_possible(shape):
@@ -28,11 +29,25 @@ def race(run, rng, fault):
         found = ask("EXISTS", "visitors", "mailed"), ask("GET", "stock"), json.loads(ask("JSON.GET", "profile") or "0")
         if (*found, ask("ZRANGE", "{top}", 0, -1)) != (0, b"100", {"a": 1, "b": 2}, [b"base", other.encode()]):
             raise Refused(f"{region}: {found}")
+        created, edited = (json.loads(ask("JSON.GET", key)) for key in ("created", "edited"))
+        found = created, edited["n"], edited["log"], edited["items"], ask("JSON.ARRLEN", "edited", "$.items")
+        if found != ({"by": other}, 3, [FIRST_REGION, other], [-2, *range(1, ITEMS - 1), -1], [ITEMS]):
+            raise Refused(f"{region}: {found}")
         return True
 
     def merge(region, patch):
         with Connection(cluster.first_up(region), DATABASE, "ONE") as connection:  # at other levels it is ordered
             return connection.call("JSON.MERGE", "profile", "$", patch)
+
+    def edit(region, amount, *items):
+        commands = [("JSON.SET", "edited", f"$.items[{index}]", -amount) for index in items]
+        commands += [("JSON.NUMINCRBY", "edited", "$.n", amount), ("JSON.ARRAPPEND", "edited", "$.log", f'"{region}"')]
+        with Connection(cluster.first_up(region), DATABASE, "ONE") as connection:
+            connection.pipeline([*commands, ("JSON.SET", "created", "$", json.dumps({"by": region}))])
+
+    def has_document(node):
+        with Connection(node, DATABASE, "ONE") as connection:
+            return connection.call("EXISTS", "edited")
 
     def rebuild(region):
         writes = ("ZUNIONSTORE", "{top}", 1, "{top}:base"), ("ZINCRBY", "{top}", 2, region)
@@ -50,12 +65,15 @@ def race(run, rng, fault):
     here("BF.MADD", "mailed", *OLD)
     here("ZADD", "{top}:base", 1, "base")
     until(lambda: there("EXISTS", "visitors", "mailed", "{top}:base") == 3, "the keys replicate")
+    here("JSON.SET", "edited", "$", json.dumps({"n": 0, "log": [], "items": [*range(ITEMS)]}))
+    until(lambda: all(map(has_document, cluster.up())), "the document replicates")
     near, far = ([node for node in cluster.nodes if (node.region == other) == side] for side in (False, True))
     cluster.network.block({pair for a in near for b in far for pair in ((a.name, b.name), (b.name, a.name))})
     here("DEL", "visitors", "mailed")
     here("ACL", "DELUSER", "contractor")
     here("EW.BCOUNTER", "stock", "MIN", 0, "ADD", 100)
     until(partial(merge, FIRST_REGION, '{"a":1}'), "a patch is merged")
+    edit(FIRST_REGION, 1, 0, ITEMS - 1)
     here("SET", "login", "lost", "EX", 86400)
     until(partial(rebuild, FIRST_REGION), "a ranking is rebuilt")
     there("PFADD", "visitors", *(f"new{number}" for number in range(200)))
@@ -63,6 +81,7 @@ def race(run, rng, fault):
     there("ACL", "SETUSER", "contractor", "~report:*")
     there("DECRBY", "stock", 3)
     until(partial(merge, other, '{"b":2}'), "a patch is merged")
+    edit(other, 2, 0)
     there("SET", "login", "won")
     until(partial(rebuild, other), "a ranking is rebuilt")
     cluster.network.heal(reset=False)

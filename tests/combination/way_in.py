@@ -1,13 +1,15 @@
-"""A live import from Redis through a fault, its cut-over, and a repeat that must spare the application's write."""
+"""A live import from Redis through a fault and its cut-over, and the guard that spares the application's writes."""
 
 import signal
 from dataclasses import replace
+from functools import partial
 
 from tests.cluster.processes import HOST, Background, client
 from tests.combination import copies
 from tests.combination.contents import Value, string
 from tests.combination.findings import Stuck, until
 from tests.combination.ledger import OneOf
+from tests.combination.partitions import DATABASE
 from tests.support.differential import redis_server
 
 CHECK = "an import has a life cycle"
@@ -89,3 +91,37 @@ def follow_and_cut_over(run, rng, fault):
         status, said = cluster.tool(*arguments)
         if status == 0 or "written or deleted 1 key " not in said:
             run.report(CHECK, f"a repeat in {node.region}", f"exit status {status}: {said[-900:]}")
+
+
+def guard(run, rng, fault):
+    """The application writes a key before an import, and another one while it follows."""
+    cluster, node, name = run.cluster, rng.choice(run.cluster.nodes), run.cluster.new_path("import").name
+    ask, (before, during) = partial(cluster.command, node.region, DATABASE), (f"{name}.before", f"{name}.during")
+
+    def expect_refusal(status, said, text, key):
+        if not status or text not in said or ask("GET", key) != b"application":
+            run.report("an import spares an application's writes", key, f"exit status {status}: {said[-900:]}")
+
+    with (
+        redis_server(cluster.folder, "--repl-diskless-sync-delay", "0") as redis,
+        client(redis.port, db=DATABASE) as old,
+    ):
+        arguments = "import", f"redis://{HOST}:{redis.port}", f"--to={copies.url(node)}"
+        old.mset({before: "source", during: "source"})
+        ask("SET", before, "application")
+        expect_refusal(*cluster.tool(*arguments), "that the cluster already has", before)
+        old.delete(before)
+        follower = Background([*arguments, "--follow"], cluster.folder, name, python=cluster.python)
+        try:
+            until(lambda: "following the source" in follower.output() or follower.process.poll(), "the import follows")
+            ask("SET", during, "application")
+            old.set(during, "newer")
+            until(lambda: follower.process.poll() is not None or ask("GET", during) == b"newer", "the import stops")
+            expect_refusal(follower.process.poll(), follower.output(), "an application has written", during)
+        finally:
+            follower.end()
+        with fault:
+            cluster.must(*arguments, "--overwrite")
+    if (value := ask("GET", during)) != b"newer":
+        run.report("an import goes on with --overwrite", during, repr(value))
+    ask("DEL", before, during)

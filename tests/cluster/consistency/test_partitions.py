@@ -123,30 +123,8 @@ def test_listings_wait_and_a_flush_goes_on_in_a_resync_for_which_no_region_can_s
 
 @pytest.mark.parametrize("cluster", [4], indirect=True)
 def test_listings_of_a_sharded_region_wait_for_a_resync(cluster):
-    marks, nodes = 2 * len(partitions.MARKS), cluster.up("r1")
-    assert cluster.get(nodes[0], "/v1/ring")["sharded"]
-
-    def scan(connection):
-        cursor, found = None, set()
-        while cursor != b"0":
-            cursor, more = connection.call("SCAN", cursor or 0, "MATCH", "?:mark:*", "COUNT", 1000)
-            found.update(more)
-        return len(found)
-
-    listings = [
-        scan,
-        lambda connection: len(connection.call("KEYS", "?:mark:*")),
-        lambda connection: connection.call("DBSIZE") - len(partitions.KEYS) - len(partitions.PAGES),
-    ]
-
-    def count(node, listing):
-        with Connection(node, partitions.DATABASE) as connection:
-            return listing(connection)
-
-    with partitions.resync_of_transfers(cluster, "r1", 30_000), ThreadPoolExecutor(12) as pool:
-        until(lambda: all(map(is_midway, nodes)), "the resync has begun")
-        counts = [pool.submit(count, node, listing) for node in nodes for listing in listings]
-        assert [each.result() for each in counts] == [marks] * len(counts)
+    assert cluster.get(cluster.first_up("r1"), "/v1/ring")["sharded"]
+    assert partitions.listings_of_a_sharded_resync(cluster, "r1", FIRST_REGION) == {2 * len(partitions.MARKS)}
 
 
 def test_a_script_lists_whole_transactions_at_a_home_that_is_in_a_resync(cluster):

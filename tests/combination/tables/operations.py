@@ -19,12 +19,15 @@ from tests.combination import (
     handoffs,
     partitions,
     plans,
+    python_client,
     races,
     residency,
     safeguards,
     scripts,
     search,
+    undeclared_keys,
     users,
+    volumes,
     way_back,
     way_in,
 )  # fmt: skip
@@ -387,6 +390,25 @@ operation("safeguards", needs=lambda shape: not shape.mixed, quiet=True)(safegua
 operation("limited user")(users.limit_user)
 operation("race", needs=races.is_possible, quiet=True)(races.race)
 operation("partition", needs=partitions.is_possible, quiet=True)(partitions.partition)
+operation("python client", needs=lambda shape: shape.finalized, quiet=True)(python_client.check)
+
+
+def _is_replicated(shape):
+    return shape.nodes >= REPLICAS and shape.finalized
+
+
+def _is_sharded_among_regions(shape):
+    return shape.nodes > REPLICAS and shape.regions > 1 and shape.direct and shape.finalized
+
+
+def _has_ordered_homes(shape):
+    return partitions.is_possible(shape) and shape.finalized
+
+
+operation("empty node", needs=_is_replicated, quiet=True)(volumes.empty_node)
+operation("rolled-back rights", needs=_is_replicated, quiet=True)(volumes.rolled_back_rights)
+operation("sharded resync", needs=_is_sharded_among_regions, quiet=True)(partitions.sharded_resync)
+operation("undeclared keys", needs=_has_ordered_homes, quiet=True)(undeclared_keys.check)
 
 
 # Data
@@ -478,6 +500,7 @@ def export(run, rng, fault):
 
 operation("live export")(way_back.follow_and_cut_over)
 operation("live import", needs=lambda shape: shape.finalized)(way_in.follow_and_cut_over)
+operation("guarded import", needs=lambda shape: shape.finalized, quiet=True)(way_in.guard)
 
 
 @operation("import", "import", quiet=True)
