@@ -17,6 +17,7 @@ ROOT = Path(__file__).resolve().parent
 # Build frontends do not put this file's folder on the path.
 sys.path.insert(0, str(ROOT))
 
+from wheels.interfaces import DeclarationError, write_interfaces  # noqa: E402
 from wheels.native.generation import Generator, path_of, write_files  # noqa: E402
 from wheels.native.stale_files import remove_stale_files  # noqa: E402
 from wheels.native.translation import RUNTIME, Translation, translate  # noqa: E402
@@ -148,9 +149,10 @@ class BuildUnits(build_ext):
 
 os.chdir(ROOT)
 try:
+    write_interfaces(ROOT)
     # Largest first, so that all cores are busy until the end.
     UNITS = sorted(plan_units(read_sources(packages())), key=lambda unit: -unit.size)
-except UnitError as error:
+except (DeclarationError, UnitError) as error:
     sys.exit(f"error: {error}")
 link_tree()
 setup(

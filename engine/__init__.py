@@ -43,6 +43,7 @@ from everwrite.errors import Unavailable as Unavailable
 from everwrite.errors import UnreachableError as UnreachableError
 from everwrite.errors import WriteTimeout as WriteTimeout
 from everwrite.errors import WrongTypeError as WrongTypeError
+from everwrite.generated_exports import VIEW_MODULES as _VIEW_MODULES
 
 if TYPE_CHECKING:
     from everwrite.api.embedded import Database as Database
@@ -52,25 +53,13 @@ if TYPE_CHECKING:
     from everwrite.client import Client as Client
     from everwrite.crdt.stability import Stability as Stability
     from everwrite.crdt.version_vector import VersionVector as VersionVector
+    from everwrite.generated_exports import *  # noqa: F403
     from everwrite.integrity.backup import BackupInfo as BackupInfo
     from everwrite.integrity.backup import restore as restore
     from everwrite.integrity.report import Damage as Damage
     from everwrite.integrity.report import Report as Report
     from everwrite.reconcile import Reconciled as Reconciled
     from everwrite.reconcile import sync as sync
-    from everwrite.types.bloom.view import BloomFilter as BloomFilter
-    from everwrite.types.bounded_counters.view import BoundedCounter as BoundedCounter
-    from everwrite.types.hashes.view import MapView as MapView
-    from everwrite.types.hyperloglog.view import HyperLogLog as HyperLogLog
-    from everwrite.types.json.view import Document as Document
-    from everwrite.types.lists.view import SequenceView as SequenceView
-    from everwrite.types.registers.view import Flag as Flag
-    from everwrite.types.registers.view import MaxRegister as MaxRegister
-    from everwrite.types.registers.view import MinRegister as MinRegister
-    from everwrite.types.registers.view import MultiRegister as MultiRegister
-    from everwrite.types.sets.view import SetView as SetView
-    from everwrite.types.sorted_sets.view import SortedSet as SortedSet
-    from everwrite.types.strings.view import Counter as Counter
 
     __version__: str
 
@@ -84,16 +73,7 @@ _MODULES = {
     "integrity.backup": ("BackupInfo", "restore"),
     "integrity.report": ("Damage", "Report"),
     "reconcile": ("Reconciled", "sync"),
-    "types.bloom.view": ("BloomFilter",),
-    "types.bounded_counters.view": ("BoundedCounter",),
-    "types.hashes.view": ("MapView",),
-    "types.hyperloglog.view": ("HyperLogLog",),
-    "types.json.view": ("Document",),
-    "types.lists.view": ("SequenceView",),
-    "types.registers.view": ("Flag", "MaxRegister", "MinRegister", "MultiRegister"),
-    "types.sets.view": ("SetView",),
-    "types.sorted_sets.view": ("SortedSet",),
-    "types.strings.view": ("Counter",),
+    **_VIEW_MODULES,
 }
 
 # Type checkers go by the `as` of the imports instead.

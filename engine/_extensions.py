@@ -62,6 +62,8 @@ class _Importer:
                 spec = ModuleSpec(name, loader, origin=str(source))
                 spec.has_location = True
                 return spec
+            if source.name.startswith("generated_"):
+                raise ModuleNotFoundError(f"{name} is written by the build: run `pip install -e .`", name=name)
         return None
 
     def create_module(self, spec: ModuleSpec) -> None:

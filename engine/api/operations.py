@@ -9,7 +9,8 @@ from itertools import batched
 from typing import TYPE_CHECKING, Any
 
 from everwrite.api import expiry, garbage_collection
-from everwrite.api.reads import Reads, Views
+from everwrite.api.generated_views import Views
+from everwrite.api.reads import Reads
 from everwrite.bindings import siblings
 from everwrite.bindings.access import as_bytes
 from everwrite.bindings.postponed_writes import await_room

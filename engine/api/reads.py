@@ -3,27 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import Any, NoReturn
 
+from everwrite.api.generated_views import Views
 from everwrite.api.views import PagedItems, PagedValues
 from everwrite.bindings import access, explain, siblings
 from everwrite.bindings.access import as_bytes
 from everwrite.crdt.version_vector import VersionVector
-from everwrite.types.bloom.view import BloomFilter
-from everwrite.types.bounded_counters.view import BoundedCounter
-from everwrite.types.hashes.view import MapView
-from everwrite.types.hyperloglog.view import HyperLogLog
-from everwrite.types.lists.view import SequenceView
-from everwrite.types.registers.view import Flag, MaxRegister, MinRegister, MultiRegister
-from everwrite.types.sets.view import SetView
-from everwrite.types.sorted_sets.view import SortedSet
-from everwrite.types.strings.view import Counter
 
-if TYPE_CHECKING:
-    from everwrite.api.database import Database
-    from everwrite.types.json.view import Document
-
-__all__ = ["Reads", "Views"]
+__all__ = ["Reads"]
 
 
 class _Keys(KeysView[bytes]):
@@ -33,70 +21,6 @@ class _Keys(KeysView[bytes]):
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._mapping)
-
-
-class Views:
-    """The views of a key as each type: a mixin for a store, or for a handle, whose own `_store` hides the property."""
-
-    __slots__ = ()
-
-    @property
-    def _store(self) -> Database:
-        return cast("Database", self)
-
-    def counter(self, key: bytes) -> Counter:
-        """The counter at `key`; it exists from its first increment on."""
-        return Counter(self._store, as_bytes(key))
-
-    def set(self, key: bytes) -> SetView:
-        """The set at `key`; it exists while it has elements."""
-        return SetView(self._store, as_bytes(key))
-
-    def map(self, key: bytes) -> MapView:
-        """The map at `key`; it exists while it has fields."""
-        return MapView(self._store, as_bytes(key))
-
-    def multi(self, key: bytes) -> MultiRegister:
-        """The multi-value register at `key`; it exists from its first write on."""
-        return MultiRegister(self._store, as_bytes(key))
-
-    def flag(self, key: bytes) -> Flag:
-        """The flag at `key`; it exists while it is enabled."""
-        return Flag(self._store, as_bytes(key))
-
-    def max(self, key: bytes) -> MaxRegister:
-        """The max register at `key`; it exists from its first update on."""
-        return MaxRegister(self._store, as_bytes(key))
-
-    def min(self, key: bytes) -> MinRegister:
-        """The min register at `key`; it exists from its first update on."""
-        return MinRegister(self._store, as_bytes(key))
-
-    def hyperloglog(self, key: bytes) -> HyperLogLog:
-        """The HyperLogLog at `key`; it exists from its first item on."""
-        return HyperLogLog(self._store, as_bytes(key))
-
-    def bloom(self, key: bytes) -> BloomFilter:
-        """The Bloom filter at `key`; it exists once it is reserved or has an item."""
-        return BloomFilter(self._store, as_bytes(key))
-
-    def sorted_set(self, key: bytes) -> SortedSet:
-        """The sorted set at `key`; it exists while it has members."""
-        return SortedSet(self._store, as_bytes(key))
-
-    def bounded_counter(self, key: bytes, minimum: int = 0) -> BoundedCounter:
-        """The bounded counter at `key`; its first increment creates it, with this minimum."""
-        return BoundedCounter(self._store, as_bytes(key), minimum)
-
-    def sequence(self, key: bytes) -> SequenceView:
-        """The sequence (list) at `key`; it exists while it has items."""
-        return SequenceView(self._store, as_bytes(key))
-
-    def json(self, key: bytes) -> Document:
-        """The JSON document at `key`; `set("$", value)` creates it."""
-        from everwrite.types.json.view import Document  # slow to load
-
-        return Document(self._store, as_bytes(key))
 
 
 class Reads(Views, Mapping[bytes, bytes]):

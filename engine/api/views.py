@@ -2,23 +2,44 @@
 
 import operator
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
-from typing import SupportsIndex
+from typing import TYPE_CHECKING, ClassVar, SupportsIndex, cast
 
+from everwrite.api.declarations import write
 from everwrite.bindings import access
 from everwrite.replica.store import Store
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
 
 PAGE = 1000  # elements that an iterator reads under the lock
 
 
+class StoreMixin:
+    """A mixin for a store, or for a handle, whose own `_store` hides the property."""
+
+    __slots__ = ()
+
+    @property
+    def _store(self) -> Database:
+        return cast("Database", self)
+
+
 class View:
-    """A key seen as one type. It need not exist."""
+    """A key seen as one type. It need not exist. Operations raise WrongTypeError if it has another type."""
+
+    WRITES: ClassVar[tuple[str, ...]] = ()  # what a batch can record: the declared writes, and those that a view lists
+
+    def __init_subclass__(cls) -> None:
+        declared = [name for each in (cls, View) for name, value in vars(each).items() if hasattr(value, "writes")]
+        cls.WRITES = (*declared, *cls.WRITES)
 
     def __init__(self, store: Store, key: bytes) -> None:
         self._store = store
         self.key = key
 
+    @write("DEL", "repeatable")
     def clear(self) -> None:
-        """Delete the key: what this store has seen of it is gone, concurrent writes stay."""
+        """Delete the key: what this replica has seen of it is gone, concurrent writes stay."""
         access.delete(self._store, self.key)
 
     def __repr__(self) -> str:

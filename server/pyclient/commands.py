@@ -11,7 +11,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, NamedTuple, TypedDict, Unpack
 
+from everwrite.client.generated_retries import RETRIES, SEVERAL_KEYS
 from everwrite.errors import ConfigError, Outcome, TooLargeError
+from everwrite.types.coding import checked_bytes, nothing
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import Duration, parse_duration, to_seconds
 
@@ -74,26 +76,18 @@ class Command[T]:
     starts_scan: bool = False
 
 
+# The commands on strings and on keys of any type. The other types declare theirs.
 _TABLE: Final = {
-    Safety.READ: """
-        get mget strlen exists type ttl pttl expiretime pexpiretime dbsize memory smembers sismember scard
-        hget hmget hgetall hexists hlen ping echo info time command config ew.why ew.changes
-        llen lindex lrange zcard zcount zrange zrank zrevrank zscore pfcount ew.getflag ew.getmax ew.getmin ew.getmulti
-        json.get json.mget json.type json.strlen json.arrlen json.arrindex json.objkeys json.objlen
-        bf.exists bf.mexists bf.card bf.info
+    "read": """
+        get mget strlen exists type ttl pttl expiretime pexpiretime dbsize memory
+        ping echo info time command config ew.why ew.changes
     """,
-    Safety.REPEATABLE: """
-        set del sadd srem hset hmset hdel expire pexpire expireat pexpireat persist
-        zadd zrem pfadd ew.setflag ew.setmax ew.setmin ew.setmulti
-    """,
-    Safety.ONCE: """
-        getdel delifeq incr decr incrby decrby hincrby
-        lpush rpush lpop rpop lset ltrim lrem zincrby zpopmin zpopmax zremrangebyrank
-        json.set json.merge json.del json.clear json.numincrby json.nummultby json.toggle json.strappend
-        json.arrappend json.arrinsert json.arrpop json.arrtrim bf.reserve bf.add bf.madd bf.insert
-    """,
+    "repeatable": "del persist",
+    "conditional": "set expire pexpire expireat pexpireat",
+    "once": "getdel delifeq incr decr",
 }
-_SAFETY: Final = {name: safety for safety, names in _TABLE.items() for name in names.split()}
+_RETRIES: Final = {name: retry for retry, names in _TABLE.items() for name in names.split()} | RETRIES
+_SAFETY: Final = {name: Safety[retry.replace("conditional", "repeatable").upper()] for name, retry in _RETRIES.items()}
 _OF_CONNECTIONS: Final = {
     b"AUTH": "give username= and password= to the client",
     b"EW.CONSISTENCY": "give consistency= to the call or to the client",
@@ -109,7 +103,8 @@ _OF_CONNECTIONS: Final = {
 _CONDITIONS: Final = frozenset(
     (b"NX", b"XX", b"GT", b"LT", b"GET", b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE", b"CH", b"INCR")
 )
-_CONDITIONAL: Final = {"set": 3, "expire": 3, "pexpire": 3, "expireat": 3, "pexpireat": 3, "zadd": 2}
+# Where the options begin: behind the key, or for the commands of `_TABLE` behind its value or time.
+_CONDITIONAL: Final = {name: 2 if name in RETRIES else 3 for name, retry in _RETRIES.items() if retry == "conditional"}
 
 
 def word(arg: Arg) -> bytes:
@@ -141,7 +136,7 @@ def possible_keys(args: tuple[Arg, ...]) -> tuple[Arg, ...]:
         return ()
     if name == "mset":
         return args[1::2]
-    has_one_key = name in _SAFETY and name not in ("mget", "del", "exists", "memory", "pfcount", "json.mget")
+    has_one_key = name in _SAFETY and name not in ("mget", "del", "exists", "memory", *SEVERAL_KEYS)
     return (args[1:2] if has_one_key else args[1:]) or (b"",)
 
 
@@ -157,10 +152,6 @@ def level_of(text: str | None) -> str | None:
 
 def _as_is(reply: Any) -> Any:
     return reply
-
-
-def nothing(reply: Any) -> None:
-    """Ignore a reply."""
 
 
 def make_command[T](args: tuple[Arg, ...], read: Callable[[Any], T], options: Options) -> Command[T]:
@@ -197,14 +188,6 @@ def _check_size(args: tuple[Arg, ...]) -> None:
 def answered[T](value: T, options: Options) -> Command[T]:
     """A command on nothing: no server needs to be asked."""
     return Command((), lambda reply: value, Safety.READ, options)
-
-
-def checked_bytes(value: object) -> bytes:
-    """Raise TypeError unless the value is bytes."""
-    # Text would silently depend on an encoding, and an integer isn't what it would be read back as.
-    if not isinstance(value, bytes):
-        raise TypeError(f"keys and values are bytes, got {type(value).__name__}: {value!r}")
-    return value
 
 
 def _milliseconds(duration: Duration, name: str = "ttl") -> int:

@@ -6,11 +6,12 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from everwrite.client.commands import checked_bytes, make_command
+from everwrite.client.commands import make_command
 from everwrite.errors import ConnectionLostError, DeadlineError, ReadTimeout, Unavailable, UnreachableError
 from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import cursor_text, snapshot_mode
 from everwrite.feed.events import unpack
+from everwrite.types.coding import checked_bytes
 from everwrite.util.quantities import Duration, to_seconds
 
 if TYPE_CHECKING:

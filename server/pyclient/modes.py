@@ -87,9 +87,14 @@ def operation[**P, T](build: Callable[P, Command[T]]) -> Method[P, T]:
     return _sending(build, lambda self, /, *args, **options: self._call(build(*args, **options)))
 
 
-def key_operation[**P, T](build: Callable[Concatenate[Any, P], Command[T]]) -> Method[P, T]:
-    """Decorates a view's method that returns a command, which the view's client then sends or records."""
-    return _sending(build, lambda self, /, *args, **options: self._client._call(build(self, *args, **options)))
+def key_operation(command: str) -> Callable[[Callable[Concatenate[Any, P], Command[T]]], Method[P, T]]:
+    """Decorates a view's method that returns this Redis command, which the view's client then sends or records."""
+
+    def decorate(build: Callable[Concatenate[Any, P], Command[T]]) -> Method[P, T]:
+        vars(build)["command"] = command  # for the rights of HTTP routes
+        return _sending(build, lambda self, /, *args, **options: self._client._call(build(self, *args, **options)))
+
+    return decorate
 
 
 def _sending[**P, T](build: Callable[..., Command[T]], plain: Callable[..., Any]) -> Method[P, T]:

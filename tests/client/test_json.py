@@ -13,7 +13,7 @@ import pytest
 import everwrite
 from everwrite.client.commands import safety_of
 from everwrite.errors import JsonError, OverflowError, TooLargeError, WrongTypeError
-from everwrite.types.json.client import Document
+from everwrite.types.json.generated_client import Document
 from tests.client.test_client import Twin
 from tests.support.serving import Serving, served
 from tests.support.stores import open_store

@@ -8,14 +8,12 @@ import pickle
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from itertools import product
-from typing import Any, assert_type, get_args, get_origin
+from typing import Any, assert_type
 
 import pytest
 
 import everwrite
-from everwrite.api.reads import Views
-from everwrite.client.commands import Command, safety_of
-from everwrite.client.operations import Operations
+from everwrite.client.commands import safety_of
 from everwrite.client.pipeline import Later
 from everwrite.errors import OverflowError, ServerError, WrongTypeError
 from tests.client.test_client import Twin
@@ -157,6 +155,8 @@ def test_bad_arguments(host: Serving) -> None:
             (TypeError, "bytes", lambda: board.update({"m": 1})),
             (TypeError, "number", lambda: board.add(b"m", "1")),
             (OverflowError, "64 bits", lambda: client.max(b"best").update(1 << 63)),
+            (OverflowError, "64 bits", lambda: client.counter(b"best").increment(1 << 63)),
+            (TypeError, "integer", lambda: board.at(0.5)),
             (ServerError, "0 or 1", lambda: client.execute("EW.SETFLAG", b"on", 2)),
             (ServerError, "no such key", lambda: client.sequence(b"none").put(0, b"v")),
             (ValueError, "other calls use", lambda: client.execute("SUBSCRIBE", "news")),
@@ -203,30 +203,3 @@ async def test_each_mode_has_its_own_return_types(host: Serving) -> None:
         assert inspect.iscoroutinefunction(awaited.sorted_set(b"none").size)
         assert assert_type(await awaited.session().sorted_set(b"none").size(), int) == 0
         assert assert_type(await awaited.reconcile(b"none", lambda values: b""), bytes | None) is None
-
-
-# Operations whose parameters or results differ between the documented APIs.
-DIFFERENT = {
-    "counter": "value", "set": "add discard", "map": "get items set", "multi": "values", "flag": "enabled",
-    "max": "value", "min": "value", "hyperloglog": "merge", "bloom": "reserve", "sorted_set": "ranks update",
-    "sequence": "append appendleft extend pop",
-}  # fmt: skip
-
-
-def shape_of(method: Any) -> tuple[list[tuple[str, Any]], Any] | None:
-    """The names and defaults of an operation's parameters, without a call's options, and the type of its result."""
-    if isinstance(method, property):
-        return None
-    signature = inspect.signature(method)
-    parameters = [(each.name, each.default) for each in signature.parameters.values() if each.name != "options"]
-    result = signature.return_annotation
-    return parameters, get_args(result)[0] if get_origin(result) is Command else result or type(None)
-
-
-@pytest.mark.parametrize("name", [name for name in vars(Views) if name[0] != "_" and name in vars(Operations)])
-def test_both_views_of_a_type_declare_an_operation_alike(name: str) -> None:
-    with open_store(1) as db, everwrite.Client() as client:
-        embedded, remote = (type(getattr(each, name)(b"k")) for each in (db, client))
-    shared = {each for each in {*dir(embedded)} & {*dir(remote)} if not each.startswith("_")} - {"clear"}
-    different = {each for each in shared if shape_of(getattr(embedded, each)) != shape_of(getattr(remote, each))}
-    assert different == set(DIFFERENT.get(name, "").split())

@@ -50,9 +50,10 @@ RANKS = {
 }
 # The interfaces in a type's folders belong to the layers that import them.
 INTERFACES = {
+    r"everwrite\.generated_exports": "everwrite",
     r"everwrite\.types\.\w+\.\w+_access": "everwrite.bindings",
     r"everwrite\.types\.\w+\.view": "everwrite.api",
-    r"everwrite\.types\.\w+\.client": "everwrite.client",
+    r"everwrite\.types\.\w+\.generated_client": "everwrite.client",
     r"everwrite\.server\.commands\.types\.\w+\.routes": "everwrite.server.services.web",
 }
 MODULES_PER_FOLDER_MAX = 40

@@ -1,14 +1,16 @@
-"""The embedded view of a bounded counter."""
+"""The operations of a bounded counter."""
 
 import operator
-from typing import ClassVar, SupportsIndex
+from typing import SupportsIndex
 
+from everwrite.api.declarations import accessor, embedded_read, embedded_write
 from everwrite.api.views import View
 from everwrite.replica.store import Store
 from everwrite.types.bounded_counters import bounded_access
 from everwrite.util.integers import int64
 
 
+@accessor("bounded_counter", "The bounded counter at `key`; its first increment creates it, with this minimum.")
 class BoundedCounter(View):
     """An integer that never falls below a minimum, although every store decrements it without asking another.
 
@@ -42,12 +44,11 @@ class BoundedCounter(View):
     (None, None)
     """
 
-    WRITES: ClassVar[tuple[str, ...]] = ("increment", "decrement", "transfer", "reclaim", "clear")
-
     def __init__(self, store: Store, key: bytes, minimum: int = 0) -> None:
         super().__init__(store, key)
         self._minimum = int64(minimum, "minimum")
 
+    @embedded_write
     def increment(self, n: int = 1) -> int:
         """Add `n`, which is positive, and hold as many more rights; returns the new value.
 
@@ -56,6 +57,7 @@ class BoundedCounter(View):
         """
         return bounded_access.bounded_increment(self._store, self.key, self._minimum, _amount(n))
 
+    @embedded_write
     def decrement(self, n: int = 1) -> int:
         """Subtract `n`, which is positive, from the rights of this store; returns the new value.
 
@@ -63,6 +65,7 @@ class BoundedCounter(View):
         """
         return bounded_access.bounded_decrement(self._store, self.key, _amount(n))
 
+    @embedded_write
     def transfer(self, to_origin: int, n: int) -> None:
         """Hand `n` rights of this store over to another origin (`Database.origin` there). Raises as `decrement`.
 
@@ -72,6 +75,7 @@ class BoundedCounter(View):
             raise ValueError(f"origin {to_origin!r} can't be given rights: it must be that of another store")
         bounded_access.bounded_transfer(self._store, self.key, to_origin, _amount(n))
 
+    @embedded_write
     def reclaim(self) -> int:
         """Take over the rights that earlier incarnations of this store still hold; returns how many.
 
@@ -85,23 +89,27 @@ class BoundedCounter(View):
         return bounded_access.bounded_reclaim(self._store, self.key)
 
     @property
+    @embedded_read
     def value(self) -> int:
         """The value as far as this store knows; the handle's minimum when the counter doesn't exist."""
         state = bounded_access.bounded_state(self._store, self.key)
         return self._minimum if state is None else state[0]
 
     @property
+    @embedded_read
     def minimum(self) -> int:
         """The minimum that binds; the handle's when the counter doesn't exist."""
         state = bounded_access.bounded_state(self._store, self.key)
         return self._minimum if state is None else state[1]
 
     @property
+    @embedded_read
     def rights(self) -> int:
         """By how much this store may decrement."""
         return self.rights_by_origin.get(self._store.origin, 0)
 
     @property
+    @embedded_read
     def rights_by_origin(self) -> dict[int, int]:
         """Who may decrement by how much, as far as this store knows; origins without rights are left out."""
         state = bounded_access.bounded_state(self._store, self.key)

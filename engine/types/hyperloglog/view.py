@@ -1,8 +1,8 @@
-"""The embedded view of a HyperLogLog."""
+"""The operations of a HyperLogLog."""
 
 from collections.abc import Callable
-from typing import ClassVar
 
+from everwrite.api.declarations import accessor, read, write
 from everwrite.api.views import View
 from everwrite.bindings import access
 from everwrite.bindings.access import as_bytes
@@ -10,6 +10,7 @@ from everwrite.errors import WrongTypeError
 from everwrite.types.hyperloglog import sketch_access
 
 
+@accessor("hyperloglog", "The HyperLogLog at `key`; it exists from its first item on.")
 class HyperLogLog(View):
     """How many different items were added, without keeping them: a standard error of 0.81 % in at most 20 KB.
 
@@ -25,8 +26,7 @@ class HyperLogLog(View):
     >>> db.close()
     """
 
-    WRITES: ClassVar[tuple[str, ...]] = ("add", "merge", "clear")
-
+    @write("PFADD *items", "repeatable", empty=False)
     def add(self, *items: bytes) -> bool:
         """Add items, together as one update; returns False when that can't change any count.
 
@@ -34,13 +34,19 @@ class HyperLogLog(View):
         """
         return sketch_access.sketch_add(self._store, self.key, [as_bytes(item) for item in items])
 
+    @write("PFMERGE *others", "single", returns=None, empty=None)
     def merge(self, *others: HyperLogLog) -> bool:
-        """Add what others of the same database hold; returns and raises as `add`."""
+        """Add what others of the same database hold; returns and raises as `add`.
+
+        The client takes their keys, and returns None.
+        """
         return self._unite(others, lambda keys: sketch_access.sketch_merge(self._store, self.key, keys[1:]))
 
+    @read("PFCOUNT *others")
     def count(self, *others: HyperLogLog) -> int:
         """How many different items were added to this one and the others together, estimated; 0 without the key.
 
+        The client takes their keys.
         Estimator: Ertl, New cardinality estimation algorithms for HyperLogLog sketches (2017).
         """
         return self._unite(others, lambda keys: sketch_access.sketch_count(self._store, keys))

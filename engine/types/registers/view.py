@@ -1,12 +1,12 @@
-"""The embedded views of multi-value registers, flags, and max and min registers."""
+"""The operations of multi-value registers, flags, and max and min registers."""
 
-from typing import ClassVar, Literal
-
+from everwrite.api.declarations import accessor, read, write
 from everwrite.api.views import View
 from everwrite.bindings.access import as_bytes
 from everwrite.types.registers import register_access
 
 
+@accessor("multi", "The multi-value register at `key`; it exists from its first write on.")
 class MultiRegister(View):
     """A register that keeps every one of concurrent values until a write has seen them.
 
@@ -24,21 +24,22 @@ class MultiRegister(View):
     (None, None)
     """
 
-    WRITES: ClassVar[tuple[str, ...]] = ("set", "clear")
-
+    @write("EW.SETMULTI value", "repeatable")
     def set(self, value: bytes) -> None:
-        """Write a value in the place of all that this store has seen.
+        """Write a value in the place of all that this replica has seen.
 
         Raises WrongTypeError when the key holds another type, TooLargeError over 64 MiB.
         """
         register_access.multi_set(self._store, self.key, as_bytes(value))
 
     @property
+    @read("EW.GETMULTI")
     def values(self) -> tuple[bytes, ...]:
         """The values that no write has replaced, oldest first; more than one after concurrent writes."""
         return register_access.multi_values(self._store, self.key)
 
 
+@accessor("flag", "The flag at `key`; it exists while it is enabled.")
 class Flag(View):
     """A flag in which enabling wins: what a disable hadn't seen survives it.
 
@@ -53,17 +54,18 @@ class Flag(View):
     >>> db.close()
     """
 
-    WRITES: ClassVar[tuple[str, ...]] = ("enable", "disable", "clear")
-
+    @write("EW.SETFLAG 1", "repeatable")
     def enable(self) -> None:
         """Enable the flag. Raises WrongTypeError when the key holds another type."""
         register_access.flag_enable(self._store, self.key)
 
+    @write("EW.SETFLAG 0", "repeatable")
     def disable(self) -> None:
-        """Take away every enabling that this store has seen. Raises as `enable`."""
+        """Disable the flag. A concurrent `enable` wins."""
         register_access.flag_disable(self._store, self.key)
 
     @property
+    @read("EW.GETFLAG")
     def enabled(self) -> bool:
         """Whether it is enabled. A disabled flag and a key that doesn't exist are the same."""
         return register_access.flag_enabled(self._store, self.key)
@@ -72,25 +74,9 @@ class Flag(View):
         return self.enabled
 
 
-class _Extreme(View):
-    WRITES: ClassVar[tuple[str, ...]] = ("update", "clear")
-    _of: ClassVar[Literal["max", "min"]]
-
-    def update(self, value: int) -> int:
-        """Write `value` if it beats what this store shows; returns what shows then.
-
-        Raises WrongTypeError when the key holds another type, OverflowError when `value` isn't of 64 bits with sign.
-        """
-        return register_access.extreme_update(self._store, self.key, self._of, value)
-
-    @property
-    def value(self) -> int | None:
-        """The value; None when the key doesn't exist."""
-        return register_access.extreme_value(self._store, self.key, self._of)
-
-
-class MaxRegister(_Extreme):
-    """The largest integer that any store has written and no `clear` has seen.
+@accessor("max", "The max register at `key`; it exists from its first update on.")
+class MaxRegister(View):
+    """The largest 64-bit integer that any replica has written and no `clear` has seen.
 
     >>> import tempfile, everwrite
     >>> db = everwrite.open(tempfile.mkdtemp(), "os")
@@ -101,11 +87,21 @@ class MaxRegister(_Extreme):
     >>> db.close()
     """
 
-    _of = "max"
+    @write("EW.SETMAX value", "repeatable")
+    def update(self, value: int) -> int:
+        """Write `value` if it is greater than the current one, and return the result. Raises OverflowError."""
+        return register_access.extreme_update(self._store, self.key, "max", value)
+
+    @property
+    @read("EW.GETMAX")
+    def value(self) -> int | None:
+        """The value; None when the key doesn't exist."""
+        return register_access.extreme_value(self._store, self.key, "max")
 
 
-class MinRegister(_Extreme):
-    """The smallest integer that any store has written and no `clear` has seen.
+@accessor("min", "The min register at `key`; it exists from its first update on.")
+class MinRegister(View):
+    """The smallest 64-bit integer that any replica has written and no `clear` has seen.
 
     >>> import tempfile, everwrite
     >>> db = everwrite.open(tempfile.mkdtemp(), "os")
@@ -114,4 +110,13 @@ class MinRegister(_Extreme):
     >>> db.close()
     """
 
-    _of = "min"
+    @write("EW.SETMIN value", "repeatable")
+    def update(self, value: int) -> int:
+        """Write `value` if it is less than the current one, and return the result. Raises OverflowError."""
+        return register_access.extreme_update(self._store, self.key, "min", value)
+
+    @property
+    @read("EW.GETMIN")
+    def value(self) -> int | None:
+        """The value; None when the key doesn't exist."""
+        return register_access.extreme_value(self._store, self.key, "min")

@@ -1,37 +1,45 @@
-"""The embedded view of a set."""
+"""The operations of a set."""
 
 from collections.abc import Iterator
 
+from everwrite.api.declarations import accessor, embedded_write, read, write
 from everwrite.api.views import View, elements_of
 from everwrite.bindings import access
 from everwrite.bindings.access import as_bytes
 
 
+@accessor("set", "The set at `key`; it exists while it has elements.")
 class SetView(View):
-    """An add-wins set of bytes: an add that a remove hadn't seen survives it. Made by `Database.set`."""
+    """An add-wins set of bytes: an add that a remove hadn't seen survives it."""
 
-    WRITES = ("add", "discard", "remove", "clear")
-
+    @write("SADD *elements", "repeatable", returns=int, empty=0)
     def add(self, *elements: bytes) -> None:
-        """Add elements, together as one update. Raises WrongTypeError when the key holds another type."""
+        """Add elements as one update. The client returns how many are new."""
         access.set_add(self._store, self.key, [as_bytes(element) for element in elements])
 
+    @write("SREM *elements", "repeatable", returns=int, empty=0)
     def discard(self, *elements: bytes) -> None:
-        """Remove elements if they are there, together as one update. Raises as `add`."""
+        """Remove elements if they are there, as one update. The client returns how many were."""
         access.remove_elements(self._store, self.key, "set", [as_bytes(element) for element in elements])
 
+    @embedded_write
     def remove(self, element: bytes) -> None:
         """Remove an element; raises KeyError when it isn't there."""
         if not access.remove_elements(self._store, self.key, "set", [as_bytes(element)]):
             raise KeyError(element)
 
-    def __contains__(self, element: object) -> bool:
+    @read("SISMEMBER element", name="contains")
+    def __contains__(self, element: bytes) -> bool:
+        """Whether the element is there."""
         return access.set_contains(self._store, self.key, as_bytes(element))
 
+    @read("SCARD", name="size")
     def __len__(self) -> int:
+        """The number of elements."""
         return access.cardinality(self._store, self.key, "set")
 
+    @read("SMEMBERS", name="members", returns=set[bytes])
     def __iter__(self) -> Iterator[bytes]:
-        """The elements in byte order. Adding and removing meanwhile is allowed."""
+        """All elements. An embedded iterator has them in byte order, and allows writes meanwhile."""
         for element, _ in elements_of(self._store, self.key, "set"):
             yield element

@@ -1,20 +1,21 @@
-"""The embedded view of a sorted set."""
+"""The operations of a sorted set."""
 
 import operator
-from collections.abc import Iterator, Mapping
-from typing import ClassVar, Literal, NoReturn, SupportsIndex
+from collections.abc import Iterator
+from math import inf
+from typing import NoReturn, SupportsIndex
 
+from everwrite.api.declarations import accessor, embedded_read, embedded_write, read, write
 from everwrite.api.views import PAGE, View, counted_from
 from everwrite.bindings import access
 from everwrite.bindings.access import as_bytes
 from everwrite.errors import shown_key
+from everwrite.types.coding import redis_range, required
 from everwrite.types.sorted_sets import sorted_set_access
-
-_INFINITY = float("inf")
-
-Condition = Literal["absent", "present", "greater", "less"]
+from everwrite.types.sorted_sets.coding import Condition, Score, Scores, by_score, pairs
 
 
+@accessor("sorted_set", "The sorted set at `key`; it exists while it has members.")
 class SortedSet(View):
     """Members with scores, in the order of the scores; members with the same score in byte order.
 
@@ -42,12 +43,8 @@ class SortedSet(View):
     >>> db.close()
     """
 
-    WRITES: ClassVar[tuple[str, ...]] = (
-        "add", "update", "increment", "discard", "remove", "pop_first", "pop_last", "pop_at", "discard_ranks", "clear",
-        "__setitem__", "__delitem__",
-    )  # fmt: skip
-
-    def add(self, member: bytes, score: float, *, condition: Condition | None = None) -> bool:
+    @write("ZADD *condition CH score member", "conditional")
+    def add(self, member: bytes, score: Score, *, condition: Condition = None) -> bool:
         """Set a member's score; returns whether the member is new or its score another than before.
 
         `condition`: only when the member is "absent" or "present", or, of a member that is there, only when its
@@ -58,26 +55,31 @@ class SortedSet(View):
             sorted_set_access.sorted_set_add(self._store, self.key, {as_bytes(member): float(score)}, condition)[1] > 0
         )
 
-    def update(self, scores: Mapping[bytes, float]) -> None:
-        """Set several scores together, as one update. Raises as `add`."""
+    @write("ZADD *scores", "conditional", returns=int, empty=0)
+    def update(self, scores: Scores) -> None:
+        """Set several scores as one update. Raises as `add`. The client returns how many members are new."""
         sorted_set_access.sorted_set_add(self._store, self.key, {as_bytes(m): float(s) for m, s in scores.items()})
 
-    def increment(self, member: bytes, amount: float = 1.0) -> float:
+    @write("ZINCRBY amount member")
+    def increment(self, member: bytes, amount: Score = 1.0) -> float:
         """Add to a member's score (absent: 0); returns the new score.
 
         Raises ValueError when the amount is infinite or NaN, OverflowError when the sum would be; and as `add`.
         """
         return sorted_set_access.sorted_set_increment(self._store, self.key, as_bytes(member), float(amount))
 
+    @write("ZREM *members", "repeatable", empty=0)
     def discard(self, *members: bytes) -> int:
         """Remove members if they are there, together as one update; returns how many were."""
         return access.remove_elements(self._store, self.key, "sorted set", [as_bytes(member) for member in members])
 
+    @embedded_write
     def remove(self, member: bytes) -> None:
         """Remove a member; raises KeyError when it isn't there."""
         if not self.discard(member):
             raise KeyError(member)
 
+    @read("ZSCORE member")
     def score(self, member: bytes) -> float | None:
         """The score of a member; None when it isn't there."""
         return sorted_set_access.sorted_set_score(self._store, self.key, as_bytes(member))
@@ -88,16 +90,22 @@ class SortedSet(View):
             raise KeyError(member)
         return score
 
+    @embedded_write
     def __setitem__(self, member: bytes, score: float) -> None:
         self.add(member, score)
 
+    @embedded_write
     def __delitem__(self, member: bytes) -> None:
         self.remove(member)
 
-    def __contains__(self, member: object) -> bool:
+    @read("ZSCORE member", name="contains", reply=lambda reply: reply is not None)
+    def __contains__(self, member: bytes) -> bool:
+        """Whether the member exists."""
         return self.score(as_bytes(member)) is not None
 
+    @read("ZCARD", name="size")
     def __len__(self) -> int:
+        """The number of members."""
         return access.cardinality(self._store, self.key, "sorted set")
 
     def __iter__(self) -> Iterator[bytes]:
@@ -107,8 +115,9 @@ class SortedSet(View):
     def __reversed__(self) -> Iterator[bytes]:
         return (member for member, _ in self.items(reverse=True))
 
+    @embedded_read
     def items(
-        self, minimum: float = -_INFINITY, maximum: float = _INFINITY, *, reverse: bool = False
+        self, minimum: float = -inf, maximum: float = inf, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, float]]:
         """Members with their scores, from `minimum` to `maximum` (both included), by rising or falling score.
 
@@ -125,10 +134,15 @@ class SortedSet(View):
                 return
             after, first = page[-1]
 
+    @read(
+        "ZRANGE ...",
+        args=lambda minimum, maximum, reverse, limit: by_score(minimum, maximum, reverse, limit),
+        reply=pairs,
+    )
     def range(
         self,
-        minimum: float = -_INFINITY,
-        maximum: float = _INFINITY,
+        minimum: float = -inf,
+        maximum: float = inf,
         *,
         reverse: bool = False,
         limit: int | None = None,
@@ -143,24 +157,29 @@ class SortedSet(View):
         count = (1 << 62) if limit is None else _count(limit)
         return sorted_set_access.sorted_set_range(self._store, self.key, first, last, reverse, None, count)
 
+    @read("ZRANGE ...", args=lambda limit: by_score(-inf, inf, False, limit), reply=pairs)
     def first(self, limit: int = 1) -> list[tuple[bytes, float]]:
         """Up to `limit` members with the smallest scores."""
         return self.range(limit=limit)
 
+    @read("ZRANGE ...", args=lambda limit: by_score(-inf, inf, True, limit), reply=pairs)
     def last(self, limit: int = 1) -> list[tuple[bytes, float]]:
         """Up to `limit` members with the greatest scores, the greatest first."""
         return self.range(limit=limit, reverse=True)
 
     # ---- by rank: how many members come before one ----
 
+    @read("ZRANK member")
     def rank(self, member: bytes) -> int | None:
         """How many members come before this one; None when it isn't there. O(log n)."""
         return sorted_set_access.sorted_set_rank(self._store, self.key, as_bytes(member))
 
+    @read("ZREVRANK member")
     def reverse_rank(self, member: bytes) -> int | None:
         """How many members come behind this one; None when it isn't there. O(log n)."""
         return sorted_set_access.sorted_set_rank(self._store, self.key, as_bytes(member), True)
 
+    @read("ZRANGE rank rank WITHSCORES", reply=lambda reply, rank: pairs(required(reply, IndexError, rank))[0])
     def at(self, rank: int) -> tuple[bytes, float]:
         """The member with this rank and its score; negative ranks count from the end, the last is -1. O(log n).
 
@@ -168,16 +187,18 @@ class SortedSet(View):
         """
         return sorted_set_access.sorted_set_at(self._store, self.key, *counted_from(rank), False) or self._no_rank(rank)
 
+    @read("ZRANGE ... WITHSCORES", args=lambda start, stop: redis_range(start, stop), reply=pairs, without="step")
     def ranks(
         self, start: int | None = None, stop: int | None = None, step: int | None = None
     ) -> list[tuple[bytes, float]]:
         """The members with the ranks `[start:stop:step]` of a list and their scores, as one moment had them.
 
-        O(log n) and what it returns; with a step, up to 64 times that.
+        O(log n) and what it returns; with a step, up to 64 times that. The client has no `step`.
         """
         return sorted_set_access.sorted_set_slice(self._store, self.key, slice(start, stop, step))
 
-    def count(self, minimum: float = -_INFINITY, maximum: float = _INFINITY) -> int:
+    @read("ZCOUNT minimum maximum")
+    def count(self, minimum: Score = -inf, maximum: Score = inf) -> int:
         """How many members have scores from `minimum` to `maximum` (both included). O(log n), however many they are.
 
         Raises ValueError for a NaN.
@@ -186,6 +207,7 @@ class SortedSet(View):
             raise ValueError("a bound of scores is NaN")
         return sorted_set_access.sorted_set_count(self._store, self.key, minimum, maximum)
 
+    @embedded_write
     def pop_at(self, rank: int) -> tuple[bytes, float]:
         """Remove and return the member with this rank, counted as in `at`, and its score. O(log n).
 
@@ -193,6 +215,7 @@ class SortedSet(View):
         """
         return sorted_set_access.sorted_set_at(self._store, self.key, *counted_from(rank), True) or self._no_rank(rank)
 
+    @write("ZREMRANGEBYRANK ...", args=lambda start, stop: redis_range(start, stop))
     def discard_ranks(self, start: int | None = None, stop: int | None = None) -> int:
         """Remove the members with the ranks `[start:stop]` of a list, together as one update; returns how many.
 
@@ -200,10 +223,12 @@ class SortedSet(View):
         """
         return len(sorted_set_access.sorted_set_slice(self._store, self.key, slice(start, stop), True))
 
+    @write("ZPOPMIN", reply=lambda reply: tuple(required(reply, KeyError, "pop from an empty sorted set")))
     def pop_first(self) -> tuple[bytes, float]:
         """Remove and return the member with the smallest score; raises KeyError when there is none."""
         return self._pop(False)
 
+    @write("ZPOPMAX", reply=lambda reply: tuple(required(reply, KeyError, "pop from an empty sorted set")))
     def pop_last(self) -> tuple[bytes, float]:
         """Remove and return the member with the greatest score; raises KeyError when there is none."""
         return self._pop(True)

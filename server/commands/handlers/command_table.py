@@ -14,6 +14,7 @@ from everwrite.server.commands.types.folders import type_modules
 __all__ = [
     "BY_NAME",
     "GROUP_OF",
+    "MODULES",
     "SUBCOMMANDS",
     "TABLE",
     "has_flag",
@@ -88,6 +89,10 @@ def _load() -> dict[Row, str]:
 
 
 GROUP_OF: Final = _load()
+# The versions of the Redis modules whose commands are built in. Libraries look for them before they use these.
+MODULES: Final = dict(
+    [("search", 21005), *(each.MODULE for each in type_modules("rows.py") if hasattr(each, "MODULE"))]
+)
 # Every row, at its index in the native table.
 TABLE: Final = tuple(GROUP_OF)
 BY_NAME: Final = {row.name: row for row in TABLE}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from everwrite.bindings.freeing_steps import pending_frees
 from everwrite.bindings.resident_reads import without_waiting
+from everwrite.server.commands.handlers.command_table import MODULES
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
 from everwrite.server.control.region_health.endpoints import ClientEndpoint, place_lines
@@ -238,11 +239,7 @@ SECTIONS = (
     "server", "clients", "memory", "persistence", "stats", "replication", "nodes", "cpu", "modules", "commandstats",
     "errorstats", "latencystats", "cluster", "keyspace", "everwrite",
 )  # fmt: skip
-# Libraries look for these before they use JSON, search or Bloom filters.
-BUILT_IN_MODULES = [
-    {"name": name, "ver": version, "path": "", "args": []}
-    for name, version in (("ReJSON", 20803), ("search", 21005), ("bf", 20802))
-]
+BUILT_IN_MODULES = [{"name": name, "ver": version, "path": "", "args": []} for name, version in MODULES.items()]
 _MODULE_LINES = "".join(
     f"module:name={each['name']},ver={each['ver']},api=1,filters=0,usedby=[],using=[],options=[]\r\n"
     for each in BUILT_IN_MODULES

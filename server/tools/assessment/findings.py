@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from everwrite.errors import ConfigError
 from everwrite.server.commands.auth.rules import RuleError, User, apply_rules
-from everwrite.server.commands.handlers.command_table import BY_NAME
+from everwrite.server.commands.handlers.command_table import BY_NAME, MODULES
 from everwrite.server.commands.handlers.merges import Order
 from everwrite.server.common.settings.presets.catalog import select
 from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, is_typable
@@ -26,7 +26,7 @@ __all__ = [
 CLIENTS_MAX: Final = 10_000
 # Redis's replicas and Sentinels send these, and Everwrite replaces both.
 _OWN_REPLICATION: Final = ("psync", "sync", "replconf", "replicaof", "slaveof")
-_BUILT_IN_MODULES: Final = ("ReJSON", "json", "search", "searchlight", "bf")
+_BUILT_IN_MODULES: Final = (*MODULES, "json", "searchlight")  # with their other names
 # The shards of RediSearch send these to each other, and its primaries to their replicas.
 _SEARCH_INTERNALS: Final = ("_ft.", "search.cluster", "ft._create", "ft._drop")
 # The command table's texts are Markdown, for the reference.

@@ -1,15 +1,16 @@
 """The HTTP routes of Bloom filters."""
 
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 
-from everwrite.server.services.web.data.operations import Call, Operations, Steps
+from everwrite.server.services.web.data.operations import Call, Steps
 from everwrite.server.services.web.data.shapes import Body, Count, Members
-from everwrite.server.services.web.error_responses import ApiError, not_found
-from everwrite.server.services.web.specs import raw
+from everwrite.server.services.web.data.type_routes import TypeRoutes, command_of, right_of
+from everwrite.server.services.web.error_responses import ApiError
+from everwrite.types.bloom.generated_client import BloomFilter
 
-OPERATIONS: Final = Operations()
+OPERATIONS: Final = TypeRoutes()
 
 
 class Reservation(Body):
@@ -25,31 +26,32 @@ class NewMembers(msgspec.Struct):
 
     new: list[bool]
 
+    @classmethod
+    def of(cls, call: Call, reply: list[object]) -> Self:
+        """Raises `ApiError` if the filter is full."""
+        if not isinstance(reply[-1], int):
+            raise ApiError(409, "filter_full", f"the filter is full: it has taken the first {len(reply) - 1} members")
+        return cls([*map(bool, reply)])
 
-@OPERATIONS.add("GET /v1/keys/{key}/bloom", "BF.CARD {}", response=Count)
-def count_filtered(call: Call) -> Steps:
-    """Count the members of a Bloom filter."""
-    return Count((yield b"BF.CARD", call.key))
+
+OPERATIONS.expose("GET /v1/keys/{key}/bloom", BloomFilter.count, "Count the members of a Bloom filter.", response=Count)
 
 
-@OPERATIONS.add("PUT /v1/keys/{key}/bloom", "BF.RESERVE {} 0.01 100", body=Reservation)
+@OPERATIONS.add("PUT /v1/keys/{key}/bloom", right_of(BloomFilter.reserve), body=Reservation)
 def reserve_filter(call: Call) -> Steps:
     """Create an empty Bloom filter."""
-    body = call.body
-    yield b"BF.RESERVE", call.key, b"%r" % body.error_rate, b"%d" % body.capacity, *[b"NONSCALING"] * (not body.scaling)
+    yield command_of(BloomFilter.reserve, call, **msgspec.structs.asdict(call.body))
 
 
-@OPERATIONS.add("POST /v1/keys/{key}/bloom", "BF.MADD {} member", body=Members, response=NewMembers)
-def add_filtered(call: Call) -> Steps:
-    """Add members to a Bloom filter. One that does not scale takes those that fit, and then answers 409."""
-    replies = yield b"BF.MADD", call.key, *map(raw, call.body.members)
-    if not isinstance(replies[-1], int):
-        raise ApiError(409, "filter_full", f"the filter is full: it has taken the first {len(replies) - 1} members")
-    return NewMembers([*map(bool, replies)])
-
-
-@OPERATIONS.add("GET /v1/keys/{key}/bloom/{member}", "BF.EXISTS {} member")
-def has_filtered(call: Call) -> Steps:
-    """Test for a member of a Bloom filter: 204 if it may have been added, or 404."""
-    if not (yield b"BF.EXISTS", call.key, call.name):
-        raise not_found("there is no such member")
+OPERATIONS.expose(
+    "POST /v1/keys/{key}/bloom",
+    BloomFilter.add,
+    "Add members to a Bloom filter. One that does not scale takes those that fit, and then answers 409.",
+    body=Members,
+    response=NewMembers,
+)
+OPERATIONS.expose(
+    "GET /v1/keys/{key}/bloom/{member}",
+    BloomFilter._contains_one,
+    "Test for a member of a Bloom filter: 204 if it may have been added, or 404.",
+)

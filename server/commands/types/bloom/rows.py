@@ -17,6 +17,7 @@ _LIMITS: Final = "The error rate must be at least 1e-12, and the capacity at mos
 _OTHER_FORMAT: Final = "Not supported: Bloom filters have another format than in Redis; COPY and backups keep them"
 
 GROUP = "bf"
+MODULE = "bf", 20802
 ROWS: tuple[Row, ...] = (
     Row("bf.reserve", -4, "write denyoom fast", "@bloom", "1.0.0", "Create an empty Bloom filter",
         syntax="key error-rate capacity [EXPANSION expansion] [NONSCALING]", keys=(key(1, "RW insert"),), run=_RUN,

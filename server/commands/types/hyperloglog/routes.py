@@ -2,20 +2,17 @@
 
 from typing import Final
 
-from everwrite.server.services.web.data.operations import Call, Operations, Steps
 from everwrite.server.services.web.data.shapes import Count, Members
-from everwrite.server.services.web.specs import raw
+from everwrite.server.services.web.data.type_routes import TypeRoutes
+from everwrite.types.hyperloglog.generated_client import HyperLogLog
 
-OPERATIONS: Final = Operations()
-
-
-@OPERATIONS.add("GET /v1/keys/{key}/hyperloglog", "PFCOUNT {}", response=Count)
-def count_distinct(call: Call) -> Steps:
-    """Estimate the number of distinct members of a HyperLogLog."""
-    return Count((yield b"PFCOUNT", call.key))
+OPERATIONS: Final = TypeRoutes()
 
 
-@OPERATIONS.add("POST /v1/keys/{key}/hyperloglog", "PFADD {} member", body=Members)
-def add_distinct(call: Call) -> Steps:
-    """Add members to a HyperLogLog."""
-    yield b"PFADD", call.key, *map(raw, call.body.members)
+OPERATIONS.expose(
+    "GET /v1/keys/{key}/hyperloglog",
+    HyperLogLog.count,
+    "Estimate the number of distinct members of a HyperLogLog.",
+    response=Count,
+)
+OPERATIONS.expose("POST /v1/keys/{key}/hyperloglog", HyperLogLog.add, "Add members to a HyperLogLog.", body=Members)

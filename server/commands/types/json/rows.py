@@ -29,6 +29,7 @@ def _set_documents_events(command: Executed) -> list[Event]:
 
 
 GROUP = "json"
+MODULE = "ReJSON", 20803
 ROWS: tuple[Row, ...] = (
     Row("json.set", -4, "write denyoom", "@json", "1.0.0", "Set the value at a path", syntax="key path value [NX|XX]",
         keys=(key(1, "RW update"),), run=run.put, shortcut=Native("json_shortcuts"),

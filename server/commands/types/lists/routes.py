@@ -5,11 +5,13 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from everwrite.server.services.web.data import shapes
-from everwrite.server.services.web.data.operations import Call, Operations, Steps
+from everwrite.server.services.web.data.operations import Call, Steps
 from everwrite.server.services.web.data.shapes import SOME, Body, Page
+from everwrite.server.services.web.data.type_routes import TypeRoutes, command_of, right_of
 from everwrite.server.services.web.specs import LIMIT_MAX, Binary, binary, raw
+from everwrite.types.lists.generated_client import SequenceView
 
-OPERATIONS: Final = Operations()
+OPERATIONS: Final = TypeRoutes()
 Side = Literal["left", "right"]
 
 
@@ -39,11 +41,11 @@ class Values(msgspec.Struct):
     values: list[Binary]
 
 
-@OPERATIONS.add("GET /v1/keys/{key}/list", "LRANGE {} 0 0", query=shapes.PAGING, response=Page[Binary])
+@OPERATIONS.add("GET /v1/keys/{key}/list", right_of(SequenceView.slice), query=shapes.PAGING, response=Page[Binary])
 def list_values(call: Call) -> Steps:
     """Read a list from the left."""
     offset, limit = shapes.window(call)
-    values = yield b"LRANGE", call.key, b"%d" % offset, b"%d" % (offset + limit)
+    values = yield command_of(SequenceView.slice, call, offset, offset + limit + 1)
     return shapes.windowed_page([binary(value) for value in values], offset, limit)
 
 

@@ -3,12 +3,13 @@
 from typing import Final
 
 from everwrite.server.services.web.data import shapes
-from everwrite.server.services.web.data.operations import Call, Operations, Steps
+from everwrite.server.services.web.data.operations import Call, Steps
 from everwrite.server.services.web.data.shapes import Added, Members, Page
-from everwrite.server.services.web.error_responses import not_found
-from everwrite.server.services.web.specs import Binary, binary, raw
+from everwrite.server.services.web.data.type_routes import TypeRoutes
+from everwrite.server.services.web.specs import Binary, binary
+from everwrite.types.sets.generated_client import SetView
 
-OPERATIONS: Final = Operations()
+OPERATIONS: Final = TypeRoutes()
 
 
 @OPERATIONS.add("GET /v1/keys/{key}/set", "SSCAN {} 0", query=shapes.PAGING, response=Page[Binary])
@@ -18,26 +19,7 @@ def list_members(call: Call) -> Steps:
     return shapes.scanned_page([binary(member) for member in members], cursor)
 
 
-@OPERATIONS.add("POST /v1/keys/{key}/set", "SADD {} member", body=Members, response=Added)
-def add_members(call: Call) -> Steps:
-    """Add members to a set."""
-    return Added((yield b"SADD", call.key, *map(raw, call.body.members)))
-
-
-@OPERATIONS.add("GET /v1/keys/{key}/set/{member}", "SISMEMBER {} member")
-def has_member(call: Call) -> Steps:
-    """Test for a member of a set: 204 or 404."""
-    if not (yield b"SISMEMBER", call.key, call.name):
-        raise not_found("there is no such member")
-
-
-@OPERATIONS.add("PUT /v1/keys/{key}/set/{member}", "SADD {} member")
-def put_member(call: Call) -> Steps:
-    """Add one member to a set."""
-    yield b"SADD", call.key, call.name
-
-
-@OPERATIONS.add("DELETE /v1/keys/{key}/set/{member}", "SREM {} member")
-def delete_member(call: Call) -> Steps:
-    """Remove a member from a set."""
-    yield b"SREM", call.key, call.name
+OPERATIONS.expose("POST /v1/keys/{key}/set", SetView.add, "Add members to a set.", body=Members, response=Added)
+OPERATIONS.expose("GET /v1/keys/{key}/set/{member}", SetView.contains, "Test for a member of a set: 204 or 404.")
+OPERATIONS.expose("PUT /v1/keys/{key}/set/{member}", SetView.add, "Add one member to a set.")
+OPERATIONS.expose("DELETE /v1/keys/{key}/set/{member}", SetView.discard, "Remove a member from a set.")

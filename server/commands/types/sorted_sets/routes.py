@@ -1,15 +1,19 @@
 """The HTTP routes of sorted sets."""
 
 import math
-from typing import Annotated, Final
+from collections.abc import Iterable
+from typing import Annotated, Final, Self
 
+from everwrite.client.commands import word
 from everwrite.server.services.web.data import shapes
-from everwrite.server.services.web.data.operations import Call, Operations, Steps
+from everwrite.server.services.web.data.operations import Call, Steps
 from everwrite.server.services.web.data.shapes import SOME, Added, Body, Page, Score
-from everwrite.server.services.web.error_responses import not_found
+from everwrite.server.services.web.data.type_routes import TypeRoutes
 from everwrite.server.services.web.specs import Binary, Parameter, binary, raw, switch
+from everwrite.types.sorted_sets.coding import by_score
+from everwrite.types.sorted_sets.generated_client import SortedSet
 
-OPERATIONS: Final = Operations()
+OPERATIONS: Final = TypeRoutes()
 
 
 class ScoredMember(Body):
@@ -18,18 +22,26 @@ class ScoredMember(Body):
     member: Binary
     score: Score
 
+    @classmethod
+    def of(cls, call: Call, score: float) -> Self:
+        """The member in the call's path."""
+        return cls(binary(call.name), shapes.score_of(score))
+
 
 class ScoredMembers(Body):
     """Members to add, or to give a new score."""
 
     members: Annotated[list[ScoredMember], SOME]
 
+    def arguments(self) -> Iterable[object]:
+        return [{raw(each.member): float(each.score) for each in self.members}]
+
 
 def _bound(name: str, description: str) -> Parameter:
-    def parse(text: str) -> bytes:
+    def parse(text: str) -> float:
         try:
             if not math.isnan(number := float(text)):
-                return repr(number).encode()
+                return number
         except ValueError:
             pass
         raise ValueError(f"must be a number, not {text[:40]!r}")
@@ -50,30 +62,24 @@ _BY_SCORE: Final = (
 def list_scores(call: Call) -> Steps:
     """List the members of a sorted set by score."""
     offset, limit = shapes.window(call)
-    low, high = call.query.get("min", b"-inf"), call.query.get("max", b"inf")
-    bounds = (high, low, b"REV") if call.query.get("reverse") else (low, high)
-    found = yield b"ZRANGE", call.key, *bounds, b"BYSCORE", b"LIMIT", b"%d" % offset, b"%d" % (limit + 1), b"WITHSCORES"
+    low, high = call.query.get("min", -math.inf), call.query.get("max", math.inf)
+    args = by_score(low, high, call.query.get("reverse", False), limit + 1, offset)
+    found = yield b"ZRANGE", call.key, *map(word, args)
     members = [ScoredMember(binary(member), shapes.score_of(score)) for member, score in found]
     return shapes.windowed_page(members, offset, limit)
 
 
-@OPERATIONS.add("POST /v1/keys/{key}/zset", "ZADD {} 0 member", body=ScoredMembers, response=Added)
-def set_scores(call: Call) -> Steps:
-    """Add members to a sorted set, or change their scores."""
-    words = [word for each in call.body.members for word in (str(each.score).encode(), raw(each.member))]
-    return Added((yield b"ZADD", call.key, *words))
-
-
-@OPERATIONS.add("GET /v1/keys/{key}/zset/{member}", "ZSCORE {} member", response=ScoredMember)
-def get_score(call: Call) -> Steps:
-    """Get the score of a member of a sorted set."""
-    score = yield b"ZSCORE", call.key, call.name
-    if score is None:
-        raise not_found("there is no such member")
-    return ScoredMember(binary(call.name), shapes.score_of(score))
-
-
-@OPERATIONS.add("DELETE /v1/keys/{key}/zset/{member}", "ZREM {} member")
-def delete_score(call: Call) -> Steps:
-    """Remove a member from a sorted set."""
-    yield b"ZREM", call.key, call.name
+OPERATIONS.expose(
+    "POST /v1/keys/{key}/zset",
+    SortedSet.update,
+    "Add members to a sorted set, or change their scores.",
+    body=ScoredMembers,
+    response=Added,
+)
+OPERATIONS.expose(
+    "GET /v1/keys/{key}/zset/{member}",
+    SortedSet.score,
+    "Get the score of a member of a sorted set.",
+    response=ScoredMember,
+)
+OPERATIONS.expose("DELETE /v1/keys/{key}/zset/{member}", SortedSet.discard, "Remove a member from a sorted set.")

@@ -4,10 +4,11 @@ from typing import Final
 
 import msgspec
 
-from everwrite.server.services.web.data.operations import Call, Operations, Steps
 from everwrite.server.services.web.data.shapes import Body, Int64
+from everwrite.server.services.web.data.type_routes import TypeRoutes
+from everwrite.types.strings.generated_client import Counter as CounterView
 
-OPERATIONS: Final = Operations()
+OPERATIONS: Final = TypeRoutes()
 
 
 class Increment(Body):
@@ -22,7 +23,6 @@ class Counter(msgspec.Struct):
     value: int
 
 
-@OPERATIONS.add("POST /v1/keys/{key}/counter", "INCRBY {} 1", body=Increment, response=Counter)
-def increment(call: Call) -> Steps:
-    """Increment a counter."""
-    return Counter((yield b"INCRBY", call.key, b"%d" % call.body.by))
+OPERATIONS.expose(
+    "POST /v1/keys/{key}/counter", CounterView.increment, "Increment a counter.", body=Increment, response=Counter
+)

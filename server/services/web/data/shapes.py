@@ -2,6 +2,8 @@
 
 import math
 import re
+from collections.abc import Iterable
+from itertools import batched
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -25,6 +27,10 @@ class Page[T](msgspec.Struct):
 class Body(msgspec.Struct, forbid_unknown_fields=True):
     """The body of a request."""
 
+    def arguments(self) -> Iterable[object]:
+        """The arguments of the operation that a route exposes: by default the fields."""
+        return msgspec.structs.astuple(self)
+
 
 class Field(Body):
     """A field of a hash or of a stream entry."""
@@ -38,11 +44,17 @@ class Fields(Body):
 
     fields: Annotated[dict[str, Binary], SOME] | Annotated[list[Field], SOME]
 
+    def arguments(self) -> Iterable[object]:
+        return [dict(batched(flat_words(self), 2, strict=True))]
+
 
 class Members(Body):
     """Members to add."""
 
     members: Annotated[list[Binary], SOME]
+
+    def arguments(self) -> Iterable[object]:
+        return map(raw, self.members)
 
 
 class Added(msgspec.Struct):
