@@ -19,15 +19,12 @@ from tests.combination import (
     handoffs,
     partitions,
     plans,
-    python_client,
     races,
     residency,
     safeguards,
     scripts,
     search,
-    undeclared_keys,
     users,
-    volumes,
     way_back,
     way_in,
 )  # fmt: skip
@@ -35,6 +32,7 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
 from tests.combination.findings import until
+from tests.combination.guards import python_client, undeclared_keys, volumes
 from tests.combination.ledger import Flushed, OneOf
 from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
 from tests.combination.tables.data import ALIAS_DATABASE, SWAP_DATABASES, Place

@@ -1,0 +1,1 @@
+"""Operations that each check a few safe defaults."""
