@@ -6,7 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from itertools import chain
+from itertools import batched, chain
 
 from everwrite.feed.events import unpack
 from tests.combination.cluster import FIRST_REGION
@@ -211,6 +211,35 @@ def counts_around_an_alias_move(cluster, region):
     return counts
 
 
+def documents_missed_in_a_backlog(cluster, region, count=3000):
+    """How many documents that `region` can read its queries miss after a partition, at most. It is 0."""
+    here, there = (partial(cluster.command, each, DATABASE) for each in (FIRST_REGION, region))
+    keys, missed = [f"doc:{number:06}" for number in range(count)], [0]
+
+    def is_complete():
+        with Connection(cluster.first_up(region), DATABASE) as connection:
+            stored = connection.call("DBSIZE") - others
+            [found] = connection.call("FT.SEARCH", "docs", "kettle", "LIMIT", 0, 0)
+        missed.append(stored - found)
+        return found == count
+
+    here("FT.CREATE", "docs", "PREFIX", 1, "doc:", "SCHEMA", "text", "TEXT")
+    until(lambda: there("FT._LIST") and there("FT.SEARCH", "docs", "*") == [0], "the index replicates")
+    others = there("DBSIZE")
+    cluster.network.block(links_of(cluster, region))
+    with Connection(cluster.first_up(FIRST_REGION), DATABASE) as connection:
+        for some in batched(keys, 500, strict=False):
+            connection.pipeline([("HSET", key, "text", "kettle " + os.urandom(100).hex(" ", 2)) for key in some])
+    time.sleep(5)  # from then on, the changes count as a backlog
+    cluster.network.heal(reset=True)
+    until(is_complete, "the documents arrive")
+    here("FT.DROPINDEX", "docs")
+    for some in batched(keys, 5000, strict=False):
+        here("DEL", *some)
+    until(lambda: there("DBSIZE") == others and not there("FT._LIST"), "the keys and the index go")
+    return max(missed)
+
+
 def replies_of_an_emptied_region(cluster, region):
     """What `region` answers about a key while it is cut off with new disks, and after that. It answers b"stored"."""
     here, there = (partial(cluster.command, each, DATABASE) for each in (FIRST_REGION, region))
@@ -271,6 +300,7 @@ def partition(run, rng, fault):
         (flush_beside_a_home, (True, 1), "a flush in a transaction respects homes"),
         (feed_without_a_change, "snapshot_begin", "the feed takes back lost changes"),
         (counts_around_an_alias_move, {len(PAGES)}, "an alias never names an unbuilt index"),
+        (documents_missed_in_a_backlog, 0, "a query misses no document that a read finds"),
         (reads_after_messages, {b"new"}, "a message follows the writes before it"),
         (totals_in_a_resync, {200}, "a resync shows whole transactions"),
     ):

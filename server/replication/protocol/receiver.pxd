@@ -22,6 +22,7 @@ cdef class Receiver:
     cdef object apply_states            # if not None, it applies the batches of states, claims and records
     cdef public bint takes_prerequisites  # a pull may be answered with the state from before the update
     cdef object on_blocked              # called with the link when it begins to wait for its `dependency`
+    cdef public object awaits_indexes   # None, or a function that tells whether batches have to wait for search
     cdef public object route, waived
     cdef public object lookahead        # None, or the `Lookahead` that keeps pulled states from showing too early
     cdef readonly object dependency

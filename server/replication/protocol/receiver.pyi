@@ -51,6 +51,7 @@ class Receiver:
     relays_missed: int
     waived: frozenset[int] | None
     lookahead: Lookahead | None
+    awaits_indexes: Callable[[], bool] | None
     @property
     def dependency(self) -> Damaged | Dependency | None: ...
     def __init__(

@@ -94,6 +94,11 @@ cdef _wait_for_disk(Receiver link):
     return Joining((lambda: store.disk.delay(True) > 0,))
 
 
+cdef _wait_for_indexes(Receiver link):
+    """If queries could not keep up with a further batch, the `Joining` that waits for the indexes; else None."""
+    return Joining((link.awaits_indexes,)) if link.awaits_indexes is not None and link.awaits_indexes() else None
+
+
 cdef _wait_for_blocks(Receiver link, batch, bytes data):
     """If the merges of a batch need blocks that the device is now reading, the `Joining` that waits; else None."""
     if not isinstance(link._store, Store) or _has_states(data):
@@ -443,7 +448,8 @@ cdef class Receiver:
         try:
             if data and self._horizon is not None and self._horizon.ahead:
                 data = self._horizon.screen(data)
-            if data and (turn := _wait_for_disk(self) or _wait_for_blocks(self, batch, data)) is not None:
+            turn = data and (_wait_for_disk(self) or _wait_for_indexes(self) or _wait_for_blocks(self, batch, data))
+            if turn:
                 self._need = turn
             elif data and self.apply_states is not None and _has_states(data):
                 self._need = self.apply_states(self, data)

@@ -1,7 +1,7 @@
 """How much background work on the event loop yields to requests, by the 99th percentile of their latency. Sans-I/O.
 
 Every node of a region has to apply another region's backlog. So heartbeats carry the slowdown of the region's busiest
-node to the sender, which yields to those requests as to its own.
+node to the sender, which yields to those requests as to its own. Batches also wait for the search indexes.
 """
 
 import math
@@ -27,6 +27,8 @@ WRITING_SECONDS: Final = 0.1
 CREDIT_STEPS: Final = 8
 # A neighbour's slowdown counts for this long after its heartbeat.
 NEIGHBOUR_SECONDS: Final = 1.0
+# The slowdown that a leader announces while its indexes lag behind other regions' changes.
+SLOWDOWN_INDEXING: Final = 255
 # With each heartbeat, a sender speeds up by at most this factor: it learns late that it has gone too fast.
 SPEEDUP_MAX: Final = 1.3
 
@@ -49,6 +51,7 @@ class BackgroundPace:
         self._began = self._reserved_until = -math.inf
         self._all = self._slow = 0
         self._neighbours: dict[str, tuple[int, float]] = {}  # each one's slowdown, and until when it counts
+        self._lags = self._leads = self._leader_lags = False
 
     def slowdown(self, now: float) -> float:
         """How many times as long as usual to pause; `now` in seconds."""
@@ -70,10 +73,20 @@ class BackgroundPace:
         """Take the `announced` slowdown of another node of this region."""
         self._neighbours[node] = slowdown, now + NEIGHBOUR_SECONDS
 
+    def note_indexing(self, *, lags: bool, leads: bool) -> None:
+        """Take whether this node's indexes lag behind other regions' changes, and whether queries run here."""
+        self._lags, self._leads = lags, leads
+
+    def awaits_indexes(self) -> bool:
+        """Whether other regions' batches have to wait for the indexes of this node or of a leader."""
+        return self._lags or self._leader_lags
+
     def announced(self, now: float, *, of_region: bool) -> int:
         """The slowdown for a heartbeat, of this node or of the busiest one of its region; 0: there are no requests."""
-        others = [slowdown for slowdown, until in self._neighbours.values() if now < until] if of_region else []
-        return max([int(self.slowdown(now)), *others])
+        others = [slowdown for slowdown, until in self._neighbours.values() if now < until]
+        self._leader_lags = SLOWDOWN_INDEXING in others
+        own = SLOWDOWN_INDEXING if self._lags and self._leads else int(self.slowdown(now))
+        return max([own, *others]) if of_region else own
 
     def reserve(self, now: float, steps: float) -> float:
         """Charge for steps of a backlog, and return when it may go on. Backlogs take turns."""

@@ -180,6 +180,8 @@ cdef class DataPath:
         self.links[session.connection] = link
         if type(link) is not Sender:
             self._receivers += (link,)
+            if self.pace is not None and session.identity.region != self._region:
+                link.awaits_indexes = self.pace.awaits_indexes
             return
         self._senders += (link,)
         if self.pace is not None:

@@ -170,7 +170,7 @@ class FreshListings:
 
     async def gather(
         self,
-        command: Callable[[bytes, Vector], list[bytes]],
+        command: Callable[[bytes], list[bytes]],
         seconds: float,
         *,
         at_leaders: bool,
@@ -179,8 +179,7 @@ class FreshListings:
     ) -> list[bytes]:
         """The RESP3 replies of nodes that cover each partition once. Raises `Unavailable`.
 
-        `command(bitmap, after)` gives the listing of some partitions; the bitmap is empty if one node lists all.
-        `after`: for another region, the positions that it has to show.
+        `command(bitmap)` gives the listing of some partitions; the bitmap is empty if one node lists all.
         `is_patient()`: whether the client waits for a resync beyond `seconds`.
         """
         count, deadline = self._coordination.partitions, trio.current_time() + seconds * WAITING_PART
@@ -190,7 +189,7 @@ class FreshListings:
 
         async def ask(node: str, share: frozenset[int]) -> bytes | None:
             bitmap = bitmap_of(share, count)
-            words = command(b"" if self._coordination.holds_all_keys and len(share) == count else bitmap, {})
+            words = command(b"" if self._coordination.holds_all_keys and len(share) == count else bitmap)
             fresh = bitmap if at_leaders else None
             while True:
                 reply = await self.ask(node, words, seconds, fresh=fresh, database=database, protocol=3)
@@ -199,7 +198,7 @@ class FreshListings:
                     return reply
 
         while True:
-            if at_leaders and (relayed := await self.list_elsewhere(partial(command, b""), seconds, database, 3)):
+            if at_leaders and (relayed := await self.list_elsewhere(command(b""), seconds, database, 3)):
                 replies = [relayed[1]]
             else:
                 replies = await self.cover(range(count), ask, seconds, at_leaders=at_leaders)
@@ -207,7 +206,7 @@ class FreshListings:
                 return replies
 
     async def list_elsewhere(
-        self, command: Callable[[Vector], list[bytes]], seconds: float, database: int, protocol: int
+        self, command: list[bytes], seconds: float, database: int, protocol: int
     ) -> tuple[str, bytes] | None:
         """The node of another region that has run a listing, and its reply; or no node, and an error.
 
@@ -223,7 +222,7 @@ class FreshListings:
             return "", NO_LEADER
         if can_relay:
             after = dict(self._applied())
-            text, flags = request_in(database, command(after))
+            text, flags = request_in(database, command)
             payload = msgspec.msgpack.encode(_Run(b"", text, protocol, flags, database, after))
             request = Request(self._remote.ask, LISTING, payload, bytes, seconds)
             if answers := (await call_peers(request, InTurn(lambda: nodes))).answers:

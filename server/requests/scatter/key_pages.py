@@ -40,7 +40,7 @@ class KeyPages:
         words += [b"TYPE", kind.encode()] if kind else []
         words += [b"AFTER", after] if after is not None and after >= prefix else []
         replies = await self._listings.gather(
-            lambda bitmap, _after: [*words, b"PARTITIONS", bitmap] if bitmap else words,
+            lambda bitmap: [*words, b"PARTITIONS", bitmap] if bitmap else words,
             self._timeout_seconds,
             at_leaders=level > Level.ONE,
             database=database,

@@ -114,9 +114,7 @@ class Listings:
         if not (starts or self._frontend.has_cursor(_cursor_in(args) or 0)):
             return None
         while starts and not client.flags & FLUSHING:
-            if not (
-                relayed := await self._fresh.list_elsewhere(lambda _: args, seconds, client.database, client.protocol)
-            ):
+            if not (relayed := await self._fresh.list_elsewhere(args, seconds, client.database, client.protocol)):
                 break
             if relayed[1] != PARTIAL or not listing.waits_for_resync():
                 return self._relayed(args, *relayed)

@@ -2,13 +2,10 @@ from typing import Any, Self, final
 
 from everwrite.replica.store import Store
 
-__all__ = [
-    "AWAITED", "BACKLOG", "RECENT", "ChangedKeys", "json_text", "key_page", "load_hashes", "read_hash", "stamp_of",
-]  # fmt: skip
+__all__ = ["LOCAL", "REMOTE", "ChangedKeys", "json_text", "key_page", "load_hashes", "read_hash", "stamp_of"]
 
-AWAITED: int
-RECENT: int
-BACKLOG: int
+LOCAL: int
+REMOTE: int
 
 @final
 class ChangedKeys:
@@ -21,7 +18,7 @@ class ChangedKeys:
     def lags(self) -> bool: ...
     def take(
         self, roots: list[bytes], foreign_stores: frozenset[int], limit: int
-    ) -> tuple[list[tuple[bytes, int]], dict[int, int] | None] | None: ...
+    ) -> list[tuple[bytes, int]] | None: ...
     def is_durable(self, position: int) -> bool: ...
     def close(self) -> None: ...
 

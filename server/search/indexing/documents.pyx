@@ -4,13 +4,13 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memcmp
 
-from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_get, vector_merge
+from everwrite.crdt.clock cimport Vector, vector_free, vector_get, vector_merge
 from everwrite.crdt.digest cimport DigestKey, head_item
 from everwrite.crdt.state cimport KIND_JSON, KIND_MAP, SPACE_USER, Head, head_deadline, show_element
 from everwrite.crdt.state cimport Row as OriginRow
 from everwrite.documents.whole_documents cimport op_document_get
 from everwrite.keys.changes.change_cursor cimport ChangeCursor
-from everwrite.keys.changes.key_changes cimport KEY_OWN, KEY_WAS_LIVE, KeyChange, changed_key
+from everwrite.keys.changes.key_changes cimport KEY_OWN, KeyChange, changed_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport (
     Elements, Keys, elements_close, elements_next, elements_open, key_scan_close, key_scan_next, key_scan_open,
@@ -23,13 +23,10 @@ from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buff
 from everwrite.errors import TooLargeError
 from everwrite.types.json.json_access import read_text
 
-__all__ = [
-    "AWAITED", "BACKLOG", "RECENT", "ChangedKeys", "json_text", "key_page", "load_hashes", "read_hash", "stamp_of",
-]
+__all__ = ["LOCAL", "REMOTE", "ChangedKeys", "json_text", "key_page", "load_hashes", "read_hash", "stamp_of"]
 
 cdef enum:
     BACKLOG_BYTES = 32 << 20
-    RECENT_MS = 5000
     KEYS_PER_PAGE = 256
     RECHECK_MS = 1000
     LOADED_BYTES_PER_STEP = 128 << 10
@@ -37,8 +34,8 @@ cdef enum:
     LOADED_BYTES_MAX = 80 << 20
     PREFETCHED_KEYS = 16
 
-# The urgency of a change. Only other regions' changes are RECENT or, once they are `RECENT_MS` old, BACKLOG.
-AWAITED, RECENT, BACKLOG = range(3)
+# The queue of a change: that of this region, or that of the others.
+LOCAL, REMOTE = range(2)
 
 
 cdef inline bint _has_prefix(Slice key, bytes prefix) noexcept:
@@ -100,13 +97,13 @@ cdef class ChangedKeys:
     def take(self, list roots not None, frozenset foreign_stores not None, int limit):
         """Read up to `limit` changes, of keys under the sorted prefixes `roots`, none of which begins with another.
 
-        Returns pairs of a stored key and an urgency. With those that are not `AWAITED` comes a version vector that
-        they all exceed. Returns None if any key may have changed. `foreign_stores`: the store ids of other regions.
+        Returns pairs of a stored key and its queue, or None if any key may have changed. `foreign_stores`: the store
+        ids of other regions.
         """
         cdef const KeyChange* change
         cdef list found = []
         cdef int _
-        before, self.own_changes = None, 0
+        self.own_changes = 0
         self.keys.lock()
         try:
             if self.cursor.was_reset():
@@ -118,38 +115,24 @@ cdef class ChangedKeys:
                 if _is_under_any(changed_key(change), roots):
                     self.position = min(change.position + 1, self.keys.log.wal.end)
                     self.own_changes += (change.flags & KEY_OWN) != 0
-                    urgency = self._urgency_of(change, foreign_stores)
-                    found.append((slice_bytes(changed_key(change)), urgency))
-                    if urgency != AWAITED and before is None:
-                        before = vector_dict(&self.taken)
+                    found.append((slice_bytes(changed_key(change)), self._queue_of(change, foreign_stores)))
             if not self.cursor.has_unread():
                 vector_merge(&self.taken, &self.keys.applied)   # without memory it stays a lower bound
         finally:
             self.keys.unlock()
-        return found, before
+        return found
 
-    cdef _urgency_of(self, const KeyChange* change, frozenset foreign_stores):
-        """Judged by the key's context, since a full state does not tell whose writes it brings.
-
-        A state that brings nothing beyond the applied vector is a fill or a repair, which queries have to see.
-        """
-        cdef uint64_t newest = 0
+    cdef _queue_of(self, const KeyChange* change, frozenset foreign_stores):
+        """Judged by the key's context, since a full state does not tell whose writes it brings."""
         cdef const OriginRow* row
         cdef size_t at
-        cdef bint is_copy = not change.timestamp and not change.flags & KEY_WAS_LIVE
         if change.flags & KEY_OWN or not foreign_stores or self.keys.load(SPACE_USER, changed_key(change)) <= 0:
-            return AWAITED
+            return LOCAL
         for at in range(self.keys.head.size):
             row = &self.keys.head.rows[at]
-            if row.context > vector_get(&self.taken, row.origin):
-                if row.origin >> 16 not in foreign_stores:
-                    return AWAITED
-                newest = max(newest, row.context)
-            elif is_copy and row.context and row.origin >> 16 not in foreign_stores:
-                return AWAITED
-        if not newest:
-            return AWAITED
-        return RECENT if <int64_t>(newest >> 16) > self.keys.clock.now_ms() - RECENT_MS else BACKLOG
+            if row.context > vector_get(&self.taken, row.origin) and row.origin >> 16 in foreign_stores:
+                return REMOTE
+        return LOCAL
 
     def is_durable(self, uint64_t position):
         """Whether the log up to a `position` is as durable as the store was opened for."""

@@ -6,13 +6,13 @@ gap a scan makes the index right again. The scan reads only the keys whose versi
 
 import logging
 from collections import deque
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
 from pyroaring import BitMap
 
-from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT
+from everwrite.server.search.indexing.documents import LOCAL
 from everwrite.server.search.indexing.index import Index
 from everwrite.server.search.indexing.source import Source
 from everwrite.server.search.steps import Records, Steps
@@ -24,7 +24,7 @@ logger = logging.getLogger("everwrite.search")
 # Beyond that, a scan replaces a queue.
 QUEUE_BYTES_MAX: Final = 64 << 20
 _QUEUED_KEY_BYTES: Final = 100
-_KEYS_PER_MARK: Final = 256
+_SMALL_QUEUE_KEYS: Final = 256
 _UNMEASURED_BYTES_MAX: Final = 256 << 10
 
 
@@ -48,9 +48,9 @@ class Indexer:
     """Builds and updates `index`, beginning with the records of a `checkpoint` if there is one.
 
     Attributes:
-        queues: By urgency, the keys that have changed since they were indexed.
+        queues: The keys that have changed since they were indexed: in this region, and in the others.
         is_scanning: Whether any key may differ from its document, whatever the queues have.
-        has_gap: Whether the scan may find changes that are `AWAITED`.
+        has_gap: Whether the scan may find changes, and does not only add fields.
         missing_fields: Those that FT.ALTER has added, until the scan has brought them to all documents.
         scanned: How many documents the current scan has passed.
         updates: How many documents it has read.
@@ -58,12 +58,10 @@ class Indexer:
 
     def __init__(self, source: Source, checkpoint: Records | None = None) -> None:
         self.source, self.index = source, Index(source.definition)
-        self.queues = Queue(), Queue(), Queue()
+        self.queues = Queue(), Queue()
         self.missing_fields: frozenset[bytes] = frozenset()
         self.updates = self._measured_at = 0
-        # Each is a version vector, and the `added` of the other regions' queues once they had its changes.
-        self._marks: deque[tuple[Mapping[int, int], int, int]] = deque()
-        self._has_lost_backlog = self._scans_next = False
+        self._scans_next = False
         self._reading: bytes | None = None
         self._task: Steps[None] | None = None
         self._restored: Index | None = None
@@ -90,8 +88,8 @@ class Indexer:
     @property
     def queued(self) -> int:
         """How many changes wait."""
-        awaited, recent, backlog = self.queues
-        return awaited.added + recent.added + backlog.added - awaited.handled - recent.handled - backlog.handled
+        local, remote = self.queues
+        return local.added + remote.added - local.handled - remote.handled
 
     def stale_keys(self) -> Iterator[bytes]:
         """Unless it `is_scanning`, the only keys that may differ from their documents."""
@@ -99,10 +97,8 @@ class Indexer:
 
     def may_differ(self, key: bytes) -> bool:
         """Whether a key may have changed since it was indexed."""
-        awaited, recent, backlog = self.queues
-        return self.is_scanning or key in awaited.keys or key in recent.keys or key in backlog.keys or (
-            key == self._reading
-        )  # fmt: skip
+        local, remote = self.queues
+        return self.is_scanning or key in local.keys or key in remote.keys or key == self._reading
 
     # -- finding changes
 
@@ -110,7 +106,6 @@ class Indexer:
         """Assume that any key has changed."""
         for each in self.queues:
             each.clear()
-        self._marks.clear()
         self.has_gap = True
         self._begin_scan()
 
@@ -127,46 +122,18 @@ class Indexer:
         self._page: deque[bytes] = deque()
         self._unseen: BitMap = self.index.live | self.index.failed
 
-    def enqueue(self, key: bytes, urgency: int, before: Mapping[int, int] | None = None) -> bool:
-        """Note a change. `before` is the version vector from `ChangedKeys.take`. Returns whether the queue grew."""
-        if key in (queue := self.queues[urgency]).keys:
+    def enqueue(self, key: bytes, which: int) -> bool:
+        """Note a change in one of the `queues`. Returns whether that grew."""
+        if key in (queue := self.queues[which]).keys:
             return False
-        if urgency != AWAITED and before is not None and not self._has_lost_backlog:
-            self._mark(before)
         queue.keys.add(key)
         queue.order.append(key)
         queue.added += 1
         queue.size_bytes += _QUEUED_KEY_BYTES + len(key)
         if queue.size_bytes <= QUEUE_BYTES_MAX:
             return True
-        if urgency == AWAITED:
-            self.rescan()
-        else:
-            queue.clear()
-            self._has_lost_backlog = True
-            self._begin_scan()
+        self.rescan()
         return False
-
-    def _mark(self, before: Mapping[int, int]) -> None:
-        _, recent, backlog = self.queues
-        marks = self._marks
-        if recent.handled == recent.added and backlog.handled == backlog.added:
-            marks.clear()
-        while len(marks) > 1 and marks[1][1] <= recent.handled and marks[1][2] <= backlog.handled:
-            marks.popleft()
-        if not marks or recent.added + backlog.added >= marks[-1][1] + marks[-1][2] + _KEYS_PER_MARK:
-            marks.append((before, recent.added, backlog.added))
-
-    def needs_of(self, token: Mapping[int, int], foreign_stores: Set[int]) -> tuple[int, int, bool]:
-        """What an applied token needs: the `handled` of the other regions' queues, and whether the scan's end."""
-        _, recent, backlog = self.queues
-        wanted = [(origin, timestamp) for origin, timestamp in token.items() if origin >> 16 in foreign_stores]
-        if not wanted:
-            return 0, 0, False
-        for vector, recent_count, backlog_count in self._marks:
-            if all(vector.get(origin, 0) >= timestamp for origin, timestamp in wanted):
-                return recent_count, backlog_count, self._has_lost_backlog
-        return recent.added, backlog.added, self._has_lost_backlog
 
     def expire(self, now_ms: int) -> bool:
         """Remove or queue some documents whose TTL has run out. Returns False if there are none left."""
@@ -174,24 +141,27 @@ class Indexer:
         if due := index.next_expiry_ms <= now_ms:
             for doc, is_of_field in index.take_expired(now_ms):
                 if is_of_field or self.may_differ(index.keys[doc]):
-                    self.enqueue(index.keys[doc], RECENT)
+                    self.enqueue(index.keys[doc], LOCAL)
                 else:
                     index.retire(index.keys[doc])
         return due
 
     # -- indexing
 
-    def step(self, urgency: int = BACKLOG) -> bool:
-        """Index a queued key of at least this urgency, or a scanned one. Returns False if there is none.
+    def step(self, only: Queue | None = None) -> bool:
+        """Index a queued key or a scanned one, or `only` one of this queue. Returns False if there is none.
 
         It can be repeated after an error.
         """
         if (task := self._task) is None:
-            queue = next((each for each in self.queues[: urgency + 1] if each.order), None)
+            local, remote = self.queues
+            # The shorter queue goes first, so that the bulk writes of one side do not slow down the other.
+            is_local = not remote.order or 0 < len(local.order) < len(remote.order)
+            queue = only or (local if is_local else remote)
             self._scans_next = not self._scans_next
-            if self.is_scanning and (self.has_gap or urgency == BACKLOG) and (queue is None or self._scans_next):
+            if self.is_scanning and only is None and (not queue.order or self._scans_next):
                 task = self._scan()
-            elif queue is None:
+            elif not queue.order:
                 return False
             else:
                 task = self._dequeue(queue)
@@ -224,7 +194,7 @@ class Indexer:
             raise
         queue.size_bytes = max(queue.size_bytes - _QUEUED_KEY_BYTES - len(key), 0)
         queue.handled += 1
-        if not queue.order and queue.added > _KEYS_PER_MARK:
+        if not queue.order and queue.added > _SMALL_QUEUE_KEYS:
             queue.keys.clear()  # a set does not shrink by itself
 
     def _scan(self) -> Steps[None]:
@@ -248,7 +218,7 @@ class Indexer:
             index.remove(index.keys[self._unseen.pop()])
             self.updates += 1
         else:
-            self.is_scanning = self.has_gap = self._has_lost_backlog = False
+            self.is_scanning = self.has_gap = False
             self.missing_fields = frozenset()
 
     def _refresh(self, key: bytes) -> Steps[None]:

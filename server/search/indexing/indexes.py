@@ -14,7 +14,7 @@ from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in, index_records, resolve_index
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.indexing.checkpoints import Checkpoints, checkpoint_name
-from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT, ChangedKeys
+from everwrite.server.search.indexing.documents import LOCAL, ChangedKeys
 from everwrite.server.search.indexing.indexer import Indexer
 from everwrite.server.search.indexing.source import Source
 from everwrite.server.search.indexing.subscriptions import Subscriptions
@@ -44,8 +44,6 @@ BUSY_ENTRIES: Final = 64
 REUSED_DOCUMENTS_MIN: Final = 1000
 PLANS_SECONDS: Final = 10.0
 REUSE_SECONDS: Final = 30.0
-# A query works off other regions' older changes if there are at most this many.
-SMALL_BACKLOG: Final = 256
 # All indexes are checked for expired documents once in so many seconds for each hundred of them.
 SWEEP_SECONDS: Final = 0.01
 # Clients retry it. The index of a database that has moved is built again, and a dropped one is then unknown.
@@ -105,11 +103,11 @@ class Indexes:
         dropped: Those that are kept for reuse, by database id and record.
         size_bytes: The estimated memory of both.
         outdated: The record and `is_new` of the indexes that `update` has yet to create, alter or drop.
-        foreign_stores: The store ids of other regions' nodes. Queries do not depend on their backlog.
+        foreign_stores: The store ids of other regions' nodes.
         is_warm: Whether the node has finished starting. The indexes that it learns of before are not `is_new`.
         definitions_made: Counts the changes of `entries`.
         keys_written: An estimate of how many keys this node's own writes have queued, in the `entries`.
-        keys_indexed: Counts the `AWAITED` keys that they have indexed.
+        keys_indexed: Counts the queued keys that they have indexed.
         plans: A cache for the queries of all indexes.
     """
 
@@ -316,34 +314,25 @@ class Indexes:
                     entry.indexer.rescan()
                     self._busy[entry] = None
             return changes.lags
-        awaited = queued = 0
-        for stored, urgency in taken[0]:
-            awaited += urgency == AWAITED
+        local = queued = 0
+        for stored, which in taken:
+            local += which == LOCAL
             for entry in self._subscriptions.of(stored):
                 if entry.indexer is not None and (key := entry.indexer.source.key_of(stored)) is not None:
-                    queued += entry.indexer.enqueue(key, urgency, taken[1]) and urgency == AWAITED and entry.is_defined
+                    queued += entry.indexer.enqueue(key, which) and which == LOCAL and entry.is_defined
                     self._busy[entry] = None
-        self.keys_written += queued * changes.own_changes / max(awaited, 1)
+        self.keys_written += queued * changes.own_changes / max(local, 1)
         return changes.lags
 
-    def queued(self, urgency: int) -> int:
-        """How many keys of this urgency wait, in the `entries`."""
-        return sum(len(each.indexer.queues[urgency].order) for each in self._busy if each.indexer and each.is_defined)
+    def queued(self, which: int) -> int:
+        """How many keys wait in this queue of the `entries`. Other regions' count only once an index is built."""
+        entries = (each for each in self._busy if each.is_defined and (which == LOCAL or each.is_built))
+        return sum(len(each.indexer.queues[which].order) for each in entries if each.indexer)
 
-    def catch_up(
-        self,
-        entry: Entry,
-        deadline: float,
-        soft_deadline: float,
-        token: Mapping[int, int] | None = None,
-        *,
-        whole_schema: bool = False,
-        all_changes: bool = False,
-    ) -> Steps[bool]:
-        """Index what a query must see by the `deadline`, and then other regions' changes until the `soft_deadline`.
+    def catch_up(self, entry: Entry, deadline: float, *, whole_schema: bool = False) -> Steps[bool]:
+        """Index all changes so far, and with `whole_schema` the added fields.
 
-        A query must see this region's writes, expired keys, the updates of its `token`, with `whole_schema` the added
-        fields, and with `all_changes` those of all regions. Returns False if it would not, or if the index is unloaded.
+        Returns False if that takes until the `deadline`, or if the index is unloaded.
         """
         while self.read_changes():
             yield None
@@ -352,32 +341,22 @@ class Indexes:
         now_ms = self.store.wall_ms()
         if not (indexer.queued or indexer.is_scanning or indexer.index.next_expiry_ms <= now_ms):
             return True
-        awaited, recent, backlog = indexer.queues
-        recent_count, backlog_count, needs_scan = indexer.needs_of(token or {}, self.foreign_stores)
-        needs_scan |= whole_schema and bool(indexer.missing_fields)
-        if all_changes:
-            recent_count, backlog_count, needs_scan = recent.added, backlog.added, True
-        own_count, all_recent = awaited.added, recent.added
-        all_backlog = backlog.added if len(backlog.order) <= SMALL_BACKLOG else 0
+        local, remote = indexer.queues
+        local_count, remote_count = local.added, remote.added
         while entry.indexer is indexer:
             if indexer.expire(now_ms):  # in the loop, since a checkpoint may bring expired documents
-                self._busy[entry], all_recent = None, recent.added
+                self._busy[entry], local_count = None, local.added
                 yield None
                 continue
-            is_due = True
-            if indexer.has_gap or awaited.handled < own_count:
-                urgency = AWAITED
-            elif recent.handled < recent_count:
-                urgency = RECENT
-            elif backlog.handled < backlog_count or (needs_scan and indexer.is_scanning):
-                urgency = BACKLOG
-            elif recent.handled < all_recent or backlog.handled < all_backlog:
-                urgency, is_due = RECENT if recent.handled < all_recent else BACKLOG, False
+            if indexer.has_gap or (whole_schema and indexer.missing_fields):
+                queue = None
+            elif local.handled < local_count or remote.handled < remote_count:
+                queue = local if local.handled < local_count else remote
             else:
                 return True
-            if self.clock() >= (deadline if is_due else soft_deadline):
-                return not is_due
-            self._step(entry, partial(indexer.step, urgency))
+            if self.clock() >= deadline:
+                return False
+            self._step(entry, partial(indexer.step, queue))
             yield None
         return False
 
@@ -428,7 +407,8 @@ class Indexes:
     def _step(self, entry: Entry, work: Callable[[], bool]) -> bool:
         indexer = entry.indexer
         assert indexer is not None
-        handled = (awaited := indexer.queues[AWAITED]).handled
+        local, remote = indexer.queues
+        handled = local.handled + remote.handled
         try:
             worked = work()
         except EverwriteError:
@@ -440,7 +420,7 @@ class Indexes:
             self._suspend(entry, f"{code} the index {shown(entry.name)!r} has failed: see the node's log")
             return False
         if entry.is_defined:
-            self.keys_indexed += awaited.handled - handled
+            self.keys_indexed += local.handled + remote.handled - handled
         entry.unmeasured_steps += worked
         # Large documents and checkpoints add much in few steps.
         if entry.unmeasured_steps >= STEPS_PER_MEASUREMENT or (entry.indexer and entry.indexer.has_grown):

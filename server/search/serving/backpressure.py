@@ -2,9 +2,9 @@
 
 from typing import Final
 
-__all__ = ["Backpressure"]
+__all__ = ["LAG_SECONDS_MAX", "Backpressure"]
 
-# How long a query may have to wait for the queued keys before writes are limited.
+# How long a query may have to wait for the queued keys before writes, or other regions' batches, are limited.
 LAG_SECONDS_MAX: Final = 0.1
 # The bounds of the limit: about one write, and a whole tick.
 WRITE_SECONDS_MIN: Final = 1e-6

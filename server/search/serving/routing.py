@@ -135,10 +135,8 @@ class Router:
         """Run a command at one node for each partition, and merge their answers: into a reply, or into `pages`."""
         host = self._host
 
-        def request(partitions: bytes, shown: dict[int, int]) -> list[bytes]:
+        def request(partitions: bytes) -> list[bytes]:
             own = msgspec.structs.replace(context, partitions=partitions, after=pages and pages.after)
-            if shown:  # a query waits for the indexing of another region's writes only in a session
-                own = msgspec.structs.replace(own, positions=host.sessions.merged(context.positions or {}, shown))
             return [b"EW.QUERY", msgspec.msgpack.encode(own), *command]
 
         seconds = max(context.seconds * CALL_FACTOR, host.timeout_seconds)

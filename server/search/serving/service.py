@@ -27,8 +27,8 @@ from everwrite.server.commands.resp.resp import Raw
 from everwrite.server.common.util.cadence import IDLE_SECONDS, next_beat, next_poll, poll_interval
 from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.search.indexing.checkpoints import Checkpoints
-from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT
-from everwrite.server.search.serving.backpressure import Backpressure
+from everwrite.server.search.indexing.documents import LOCAL, REMOTE
+from everwrite.server.search.serving.backpressure import LAG_SECONDS_MAX, Backpressure
 from everwrite.server.search.serving.checkpointer import Checkpointer
 from everwrite.server.search.serving.scheduler import SLICE_SECONDS, Scheduler, reply_for
 from everwrite.server.search.serving.warm_up import WarmUp
@@ -46,8 +46,6 @@ BUSY_SECONDS: Final = 0.01
 # Above this many queued keys, and while writers are slowed, the slices grow and have no pauses.
 BACKLOG_KEYS: Final = 2000
 SLICE_SECONDS_MAX: Final = 0.02
-# No query waits for other regions' older changes, so they slow this region's clients down less.
-BACKLOG_SLICE_SECONDS_MAX: Final = 0.005
 # The share of its time that a node may spend on polling the definitions.
 POLLING_PART_MAX: Final = 1 / 200
 # The libraries map about 360 MiB, most of it never used, and end the process if they cannot.
@@ -258,7 +256,10 @@ class Search:
             indexed, began = indexes.keys_indexed, time.monotonic()
             has_work = indexes.update(until := began + seconds)
             indexed, elapsed = indexes.keys_indexed - indexed, time.monotonic() - began
-            backpressure.update(indexes.queued(AWAITED), indexes.keys_written, indexed, elapsed)
+            backpressure.update(indexes.queued(LOCAL), indexes.keys_written, indexed, elapsed)
+            # The indexes of a starting node serve no query yet.
+            lags = self._is_warm and indexes.queued(REMOTE) * elapsed > LAG_SECONDS_MAX * indexed
+            self._host.pace.note_indexing(lags=lags, leads=bool(self._host.coordination.leadership.shown.leading))
             self._host.frontend.limit_writes(backpressure.write_seconds)
             if has_work:
                 # One step of a large document overruns the slice, and other work then gets as much time.
@@ -285,6 +286,5 @@ def _import_libraries() -> ModuleType:
 
 
 def _slice_seconds(indexes: Indexes) -> float:
-    urgent = min(SLICE_SECONDS * (indexes.queued(AWAITED) + indexes.queued(RECENT)) / BACKLOG_KEYS, SLICE_SECONDS_MAX)
-    old = min(SLICE_SECONDS * indexes.queued(BACKLOG) / BACKLOG_KEYS, BACKLOG_SLICE_SECONDS_MAX)
-    return max(SLICE_SECONDS, urgent, old)
+    queued = indexes.queued(LOCAL) + indexes.queued(REMOTE)
+    return max(SLICE_SECONDS, min(SLICE_SECONDS * queued / BACKLOG_KEYS, SLICE_SECONDS_MAX))

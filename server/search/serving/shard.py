@@ -7,7 +7,6 @@ from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, User
 from everwrite.server.commands.handlers.index_catalog import aliases_of, arguments_in
 from everwrite.server.commands.resp.arguments import CommandError, shown
-from everwrite.server.search.indexing.documents import BACKLOG
 from everwrite.server.search.indexing.index import Index, Subset
 from everwrite.server.search.indexing.indexes import Entry, Indexes
 from everwrite.server.search.indexing.source import Source
@@ -30,8 +29,8 @@ __all__ = ["Gate", "Shard", "ShardsDisagree", "common_definition", "merged_reply
 # Of a query's time, the part that it waits for its index. FT.INFO reports the progress instead.
 CATCH_UP_PART: Final = 0.8
 INFO_CATCH_UP_PART: Final = 0.25
-# The part that it waits for what it need not see.
-SOFT_CATCH_UP_PART: Final = 0.1
+# The part that it waits for the new index of an alias.
+ALIAS_CATCH_UP_PART: Final = 0.1
 # The part that FT.DROPINDEX DD waits, which leaves time for a scan.
 DRAIN_PART: Final = 0.5
 # A query with few results is repeated if one of them has changed meanwhile, so that its page is in order.
@@ -111,16 +110,13 @@ class Shard:
         added = new.definition.fields.keys() - old.definition.fields.keys()
         if any(source in added for source, _ in options.fields):
             return new
-        deadline = self._indexes.clock() + context.seconds * SOFT_CATCH_UP_PART
-        yield from self._indexes.catch_up(new, deadline, deadline)
+        yield from self._indexes.catch_up(new, self._indexes.clock() + context.seconds * ALIAS_CATCH_UP_PART)
         return old if old.is_built and not new.is_built else new
 
     def _describe(self, entry: Entry, context: Context, subset: Subset | None) -> Steps[bytes | Partial]:
         indexes, began = self._indexes, self._indexes.clock()
         deadline = began + context.seconds * INFO_CATCH_UP_PART
-        is_current = yield from indexes.catch_up(entry, deadline, deadline, whole_schema=True)
-        if (indexer := entry.indexer) is not None and (indexer.is_scanning or indexer.queues[BACKLOG].order):
-            is_current = False
+        is_current = yield from indexes.catch_up(entry, deadline, whole_schema=True)
         found = yield from statistics_of(entry, subset, is_current=is_current)
         aliases = aliases_of(indexes.store, database_number(entry.database), entry.name)
         found.statistics |= {"name": entry.name, "aliases": aliases}
@@ -130,13 +126,10 @@ class Shard:
         self, entry: Entry, options: Options, plan: Plan, context: Context, subset: Subset | None, memory: Allowance
     ) -> Steps[Partial]:
         indexes, began, found = self._indexes, self._indexes.clock(), None
-        deadline, soft_deadline = began + context.seconds * CATCH_UP_PART, began + context.seconds * SOFT_CATCH_UP_PART
+        deadline = began + context.seconds * CATCH_UP_PART
         needs_added = _uses_added_fields(entry, options, plan)
         for _ in range(ATTEMPTS):
-            is_complete = yield from indexes.catch_up(
-                entry, deadline, soft_deadline, context.positions, whole_schema=needs_added
-            )
-            if not is_complete:
+            if not (yield from indexes.catch_up(entry, deadline, whole_schema=needs_added)):
                 break
             memory.add(-memory.used)
             execution = Execution(indexes, entry, options, plan, memory)
@@ -155,7 +148,7 @@ class Shard:
         if entry.indexer is None or entry.indexer.is_scanning:
             return False
         deadline = self._indexes.clock() + seconds * DRAIN_PART
-        return (yield from self._indexes.catch_up(entry, deadline, deadline, all_changes=True))
+        return (yield from self._indexes.catch_up(entry, deadline))
 
     def _scan(self, entry: Entry, count: int, subset: Subset | None) -> Steps[Partial]:
         """The first keys that `*` would find, without the index."""

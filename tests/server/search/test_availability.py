@@ -7,7 +7,7 @@ import pytest
 from everwrite.bindings import access
 from everwrite.server.commands.handlers.index_catalog import index_records
 from everwrite.server.commands.resp.arguments import CommandError
-from everwrite.server.search.indexing import indexer, indexes, source
+from everwrite.server.search.indexing import documents, indexer, indexes, source
 from tests.server.search.test_indexing import fill
 from tests.support.search import Searcher, keys_in
 from tests.support.stores import open_store, send_changes
@@ -34,7 +34,7 @@ def remote(searcher):
 
 @pytest.mark.parametrize("send", [send_changes, send_states])
 @pytest.mark.parametrize("overflows", [False, True])
-def test_a_query_waits_for_its_own_region_but_not_for_a_backlog(searcher, remote, monkeypatch, send, overflows):
+def test_a_query_misses_no_document_of_a_backlog(searcher, remote, monkeypatch, send, overflows):
     if overflows:
         monkeypatch.setattr(indexer, "QUEUE_BYTES_MAX", 10_000)
     fill(remote, 600)
@@ -44,12 +44,28 @@ def test_a_query_waits_for_its_own_region_but_not_for_a_backlog(searcher, remote
         Searcher(neighbour).hset("neighbour", g="x")
         send(neighbour, searcher.store)
     searcher.hset("own", g="x")
-    reply = searcher.hurried("FT.SEARCH", "i", "@g:{x}", "NOCONTENT")
-    assert (keys_in(reply), reply["warning"]) == (["neighbour", "own"], [])
-    assert len(searcher.keys()) < 100
+    with pytest.raises(CommandError, match="LOADING"):
+        searcher.hurried("FT.SEARCH", "i", "@g:{x}", "NOCONTENT")
     assert searcher.hurried("FT.INFO", "i")["indexing"] == 1
-    searcher.settle()
+    assert searcher.keys("@g:{x}") == ["neighbour", "own"]
     assert len(searcher.keys()) == 603
+
+
+@pytest.mark.parametrize("send", [send_changes, send_states])
+def test_the_shorter_queue_is_indexed_first(searcher, remote, send):
+    def queued_after(steps):
+        while searcher.indexes.read_changes():
+            pass
+        for _ in range(steps):
+            searcher.indexes.find(0, b"i").indexer.step()
+        return [searcher.indexes.queued(each) for each in (documents.LOCAL, documents.REMOTE)]
+
+    fill(remote, 20)
+    send(remote.store, searcher.store)
+    fill(searcher, 5, "own")
+    assert queued_after(5) == [0, 20]
+    fill(searcher, 50, "bulk")
+    assert queued_after(20) == [50, 0]
 
 
 @pytest.mark.parametrize("send", [send_changes, send_states])
@@ -58,12 +74,12 @@ def test_a_query_overtakes_a_backlog_that_arrives_between_its_steps(searcher, re
     searcher.hset("own", g="x")
     query, steps = searcher.steps("FT.SEARCH", "i", "@g:{x}"), 0
     with suppress(StopIteration):
-        while steps < 50:
+        while steps < 200:
             fill(remote, 10, f"{steps}:")
             send(remote.store, searcher.store)
             next(query)
             searcher.now, steps = searcher.now + 0.015, steps + 1
-    assert steps < 50
+    assert steps < 200
 
 
 @pytest.mark.parametrize("overflows", [False, True])
@@ -87,30 +103,6 @@ def test_the_listing_for_deletion_does_not_scan_for_queued_keys(searcher, remote
         pass
     monkeypatch.setattr(source.Source, "page", lambda *_: pytest.fail("it has scanned the store"))
     assert searcher.keys(user=None) == [f"k{number:04}" for number in range(600)]
-
-
-def test_a_query_waits_for_the_part_of_a_backlog_that_its_token_has(searcher, remote):
-    tokens = []
-    for prefix in "abc":
-        fill(remote, 300, prefix)
-        send_changes(remote.store, searcher.store)
-        while searcher.indexes.read_changes():
-            pass
-        tokens.append(remote.store.applied)
-    with pytest.raises(CommandError, match="LOADING"):
-        searcher.hurried("FT.SEARCH", "i", "*", positions=tokens[0])
-    found = searcher.keys(positions=tokens[0])
-    assert "a0299" in found
-    assert "c0000" not in found
-    assert len(searcher.keys(positions=tokens[2])) == 901
-
-
-def test_recent_changes_of_another_region_come_before_its_backlog(searcher, remote):
-    fill(remote, 600)
-    remote.store.set_time(searcher.store.wall_ms())
-    remote.hset("homed", g="x")
-    send_changes(remote.store, searcher.store)
-    assert searcher.keys("@g:{x}") == ["homed", "old"]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from everwrite.server.search.indexing import indexes
-from everwrite.server.search.indexing.documents import AWAITED
+from everwrite.server.search.indexing.documents import LOCAL
 from everwrite.server.search.serving.backpressure import LAG_SECONDS_MAX, WRITE_SECONDS_MAX, Backpressure
 from tests.support.search import Searcher
 from tests.support.serving import request, ticking
@@ -60,7 +60,7 @@ def test_documents_that_take_several_slices_do_not_limit_idle_writers():
 def counts(searcher):
     while searcher.indexes.read_changes():
         pass
-    queued = searcher.indexes.queued(AWAITED)
+    queued = searcher.indexes.queued(LOCAL)
     searcher.indexes.update(math.inf)
     return queued, searcher.indexes.keys_written, searcher.indexes.keys_indexed
 

@@ -26,6 +26,24 @@ def test_an_idle_node_takes_full_steps_without_pauses() -> None:
     assert (throttle.begin_step(5), throttle.end_step(5, 1000)) == (1000, 5)
 
 
+def test_batches_wait_for_the_indexes_of_their_node_and_of_a_leader() -> None:
+    gateway, other = BackgroundPace(), BackgroundPace()
+
+    def waits(now: float, *, lags: bool, leads: bool) -> bool:
+        other.note_indexing(lags=lags, leads=leads)
+        assert other.awaits_indexes() == lags
+        gateway.note_neighbour(now, "other", other.announced(now, of_region=False))
+        gateway.announced(now, of_region=False)
+        return gateway.awaits_indexes()
+
+    assert not waits(0, lags=True, leads=False)
+    assert waits(1, lags=True, leads=True)
+    assert not waits(2, lags=False, leads=True)
+    assert waits(3, lags=True, leads=True)
+    gateway.announced(5, of_region=False)
+    assert not gateway.awaits_indexes(), "a silent leader holds nothing back"
+
+
 def test_a_follower_yields_while_it_gets_writes() -> None:
     written = 0
     throttle = Throttle(BackgroundPace(), lambda: written, 10, 1000, lead=1)
