@@ -31,7 +31,7 @@ def race(run, rng, fault):
             raise Refused(f"{region}: {found}")
         created, edited = (json.loads(ask("JSON.GET", key)) for key in ("created", "edited"))
         found = created, edited["n"], edited["log"], edited["items"], ask("JSON.ARRLEN", "edited", "$.items")
-        if found != ({"by": other}, 3, [FIRST_REGION, other], [-2, *range(1, ITEMS - 1), -1], [ITEMS]):
+        if found != ({"n": 2}, 3, [FIRST_REGION, other], [-2, *range(1, ITEMS - 1), -1], [ITEMS]):
             raise Refused(f"{region}: {found}")
         return True
 
@@ -43,7 +43,8 @@ def race(run, rng, fault):
         commands = [("JSON.SET", "edited", f"$.items[{index}]", -amount) for index in items]
         commands += [("JSON.NUMINCRBY", "edited", "$.n", amount), ("JSON.ARRAPPEND", "edited", "$.log", f'"{region}"')]
         with Connection(cluster.first_up(region), DATABASE, "ONE") as connection:
-            connection.pipeline([*commands, ("JSON.SET", "created", "$", json.dumps({"by": region}))])
+            creation = ("JSON.SET", "created", "$", '{"n":0}'), ("JSON.NUMINCRBY", "created", "$.n", amount)
+            connection.pipeline([*commands, ("MULTI",), *creation, ("EXEC",)])
 
     def has_document(node):
         with Connection(node, DATABASE, "ONE") as connection:

@@ -317,6 +317,11 @@ cdef class JsonDocument(JsonView):
         base = None if write == NULL else slice_bytes(json_text_of(write.value))
         exact, shown = json_counted(&self.keys.element, base)
         result = checked_number(shown + amount)
+        # An increment of a number that the open transaction has written must lose together with that write.
+        if write != NULL and self.keys.atomic and write.dot.origin == self.keys.own_origin:
+            if write.dot.timestamp > self.keys.counts.timestamp:
+                self.replace(node, result)
+                return result
         row = rows_find(self.keys.element.rows, self.keys.element.row_count, self.keys.own_origin)
         cdef bint anew = begins_anew(self.keys, row), decimal = type(result) is float
         if row != NULL and not anew:

@@ -566,15 +566,21 @@ cdef bint _has_unmasked_item(JsonView view, JsonNode array, RunItems implied) ex
     cdef bytes step = b"", last = implied[implied.size - 1]
     try:
         view.open_walk(&walk, array.children_prefix())
-        for _i in range(JSON_RUN_ARRAY_MAX):     # only inserted items can exceed that
+        for _i in range(JSON_RUN_ARRAY_MAX):
             if step >= last or not view.next_live(&walk, &rest):
-                break
+                return False
             step = b"[" + slice_bytes(rest)
             for run in implied.runs:
                 if run.selects(bytes_slice(step)):
                     return True
     finally:
         walk_free(&walk, keys.lsm)
+    # So many items were inserted that it is cheaper to look up those of the runs.
+    for i in range(implied.size):
+        view.charge(1, 0)
+        view.check(keys.load_element(KIND_JSON, bytes_slice(array.below(implied[i]).name)))
+        if element_live(&keys.element):
+            return True
     return False
 
 

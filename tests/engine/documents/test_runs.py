@@ -166,6 +166,19 @@ def test_an_item_counts_once_while_its_mask_is_on_the_way(earlier: int) -> None:
     assert late.json(KEY).find("$[599]") == [599]
 
 
+@pytest.mark.slow
+def test_an_item_counts_once_behind_any_number_of_inserted_ones() -> None:
+    one, two, late = replicas(3, [*range(600)])
+    one.json(KEY).insert("$", 0, *["new"] * 9000)
+    exchange(one, two, late)
+    run(one, put, "$[9300]", 0)
+    exchange(one, two)
+    run(two, increment, "$[9300]", 1)
+    stream_changes(two, late)
+    assert late.json(KEY).length() == [len(shown(late))] == [9600]
+    assert late.json(KEY).find("$[9599]") == [599]
+
+
 def test_an_item_counts_once_while_the_removal_of_its_run_is_on_the_way() -> None:
     one, two, three, late = replicas(4, [*range(100)])
     run(one, increment, "$[*]", 1)

@@ -129,6 +129,8 @@ def test_an_empty_result_leaves_a_value_that_has_not_arrived(both, store):
         ("zunionstore k 1 j / zincrby k @ x", "zscore k x", b"3"),
         ("copy j k replace / pexpireat k 900000000000@", "pexpiretime k", 9000000000002),
         ("sunionstore k j / sadd k @ / srem k x 2", "exists k", 0),
+        ("""del k / json.set k $ '{"n":0}' / json.numincrby k $.n @""", "json.get k $.n", b"[2]"),
+        ("""json.set k $ '{"n":5}' / json.numincrby k $.n @ / json.numincrby k $.n 0.5""", "json.get k $.n", b"[7.5]"),
     ],
 )
 def test_a_refill_loses_with_its_increments_and_later_writes(both, refill, read, newer):
@@ -142,20 +144,23 @@ def test_a_refill_loses_with_its_increments_and_later_writes(both, refill, read,
     assert east.store.digest() == west.store.digest()
 
 
-@pytest.mark.parametrize(
-    ("refill", "read", "merged"),
-    [
-        ("hsetex k ex 500 fields 1 f 1 / hincrby k n 1", "hget k n", b"2"),
-        ("""json.set k $ '{"n":0}' / json.numincrby k $.n 1""", "json.get k $.n", b"[2]"),
-    ],
-    ids=["field ttl", "json"],
-)
-def test_some_refills_lose_only_in_part(both, refill, read, merged):
+def test_a_refill_with_field_ttls_keeps_its_increments(both):
     east, west = both
-    east.run(f"multi / del k / {refill} / exec")
-    west.after(east).run(f"multi / del k / {refill} / exec")
+    refill = "multi / del k / hsetex k ex 500 fields 1 f 1 / hincrby k n 1 / exec"
+    east.run(refill)
+    west.after(east).run(refill)
     exchange(east.store, west.store)
-    assert [region.run(read) for region in both] == [[merged]] * 2
+    assert [region("hget", "k", "n") for region in both] == [b"2"] * 2
+
+
+def test_increments_of_an_older_json_number_add_up_in_transactions(both):
+    east, west = both
+    east("json.set", "k", "$", '{"n":0}')
+    exchange(east.store, west.store)
+    for region in both:
+        region.run("multi / json.set k $.other 1 / json.numincrby k $.n 1 / json.numincrby k $.n 1 / exec")
+    exchange(east.store, west.store)
+    assert [region("json.get", "k", "$.n") for region in both] == [b"[4]"] * 2
 
 
 def test_a_replacement_that_a_script_has_rolled_back_is_none(both):
