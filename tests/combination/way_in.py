@@ -13,6 +13,7 @@ from tests.combination.partitions import DATABASE
 from tests.support.differential import redis_server
 
 CHECK = "an import has a life cycle"
+LIBRARY = "#!lua name=imported\nredis.register_function('imported', function() return 1 end)"
 
 
 class Source:
@@ -111,6 +112,7 @@ def guard(run, rng, fault):
         ask("SET", before, "application")
         expect_refusal(*cluster.tool(*arguments), "that the cluster already has", before)
         old.delete(before)
+        old.function_load(LIBRARY)
         follower = Background([*arguments, "--follow"], cluster.folder, name, python=cluster.python)
         try:
             until(lambda: "following the source" in follower.output() or follower.process.poll(), "the import follows")
@@ -122,6 +124,10 @@ def guard(run, rng, fault):
             follower.end()
         with fault:
             cluster.must(*arguments, "--overwrite")
+        ask("FUNCTION", "LOAD", "REPLACE", f"{LIBRARY} -- of the application")
+        if "another function library" not in (said := cluster.tool(*arguments)[1]):
+            run.report("an import spares an application's functions", node.region, said[-900:])
+        ask("FUNCTION", "DELETE", "imported")
     if (value := ask("GET", during)) != b"newer":
         run.report("an import goes on with --overwrite", during, repr(value))
     ask("DEL", before, during)

@@ -49,6 +49,7 @@ class Progress(msgspec.Struct, kw_only=True):
         values_until: The same, without its deletes of keys.
         copied_until: The end of this run's full copy; 0 if it has made none.
         peers: The source when an import closed with both sides equal, or the expected counts of an export's target.
+        libraries: The CRC-32 of each function library in the cluster that an import has loaded.
     """
 
     state: State = "running"
@@ -59,6 +60,7 @@ class Progress(msgspec.Struct, kw_only=True):
     copied_until: Timestamp = 0
     lease: Lease = "none"
     peers: Annotated[list[Activity], msgspec.Meta(max_length=1024)] = []
+    libraries: list[int] = []
 
 
 class Transfer(msgspec.Struct, kw_only=True):

@@ -362,9 +362,12 @@ class Follower:
                 f"{self._checkpoint} and the keys that should go"
             )
         if name == b"FUNCTION":
-            if action in (b"DELETE", b"FLUSH"):
+            codes = self._source.libraries().values()
+            deleted = self._target.libraries() if action == b"FLUSH" else words[2:] if action == b"DELETE" else ()
+            self._guard.check_libraries(codes, deleted)
+            if deleted:
                 target.check_permission(target.pipeline([words])[0])
-            self._loader.load_code(self._source.libraries().values())
+            self._loader.load_code(codes)
         elif name == b"SWAPDB":
             pair = int(words[1]), int(words[2])
             names = {key for number, key in self._ahead if number in pair}

@@ -253,10 +253,10 @@ def _check_files(
     for text in sorted({text for head in heads for text in head.left_out}):
         report.refuse(text)
     libraries = {code for head in heads for code in head.libraries}
+    guard.check_libraries(libraries, flush=options.flush)
     if options.flush:
         guard.check_start_over()
     else:
-        guard.check_libraries(libraries)
         guard.check_copy(entries, activity)
     if options.dry_run:
         report.keys, report.expired, report.functions = keys, expired, len(libraries)
@@ -702,6 +702,7 @@ class _ServerImport:
         self._report_evictions(position)
         wanted, present = self._keys.libraries(), self._target.libraries()
         if wanted != present:
+            self._guard.check_libraries(wanted.values())
             self._loader.load_code(wanted.values())
         self._copy_indexes(position)
         self._checkpoint.save(position)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from typing import Final
+from zlib import crc32
 
 from everwrite.errors import ConfigError
 from everwrite.server.commands.rdb.files import describe
@@ -52,6 +53,7 @@ class OverwriteGuard:
         self._values_until = earlier.progress.values_until if earlier else 0
         self._deletes_until = earlier.progress.writes_until if earlier else 0
         self._own = KeySet()
+        self._libraries = earlier.progress.libraries if earlier else []
         # `check_copy` has found that no write up to this one would be lost.
         self._checked_until = 0
         self._evicts = bool(evicting)
@@ -74,6 +76,7 @@ class OverwriteGuard:
         """Register the import before its first write."""
         registration = self._registration
         registration.begin(self._target.connection, deletes=flush, evicts=self._evicts, checkpoint=checkpoint)
+        registration.progress.libraries = self._libraries
         self._values_until = max(registration.progress.values_until, self._checked_until)
         self._deletes_until = max(registration.progress.writes_until, self._checked_until)
 
@@ -86,16 +89,18 @@ class OverwriteGuard:
                 "deleted keys or elements of this source, or changed its bitmaps, this import may undo that"
             )
 
-    def check_libraries(self, codes: Collection[bytes]) -> None:
-        """Check that a first import replaces no function library."""
-        if self._overwrite or self._registration.earlier or not codes:
-            return
-        present = self._target.libraries()
-        for code in codes:
-            if present.get(name := library_name(code), code) != code:
+    def check_libraries(
+        self, codes: Collection[bytes], deleted: Collection[bytes] = (), *, flush: bool = False
+    ) -> None:
+        """Check that the function libraries `codes`, and the `deleted` names, replace none of an application."""
+        present = self._target.libraries() if codes or deleted else {}
+        own = {crc32(code) for code in codes} | {crc32(code) for code in present.values()}.intersection(self._libraries)
+        for name in () if self._overwrite or flush else (*map(library_name, codes), *deleted):
+            if name in present and crc32(present[name]) not in own:
                 raise ConfigError(
-                    f"the cluster has another function library {name.decode()}, so nothing was imported. {_ADVICE}"
+                    f"the cluster has another function library {name.decode()}, so the import has stopped. {_ADVICE}"
                 )
+        self._registration.progress.libraries = self._libraries = sorted(own)
 
     def check_copy(self, entries: Callable[[], Iterable[Entry]], source: Callable[[], list[Activity]]) -> None:
         """Check all `entries` of a full copy before it begins."""

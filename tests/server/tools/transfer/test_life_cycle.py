@@ -286,6 +286,44 @@ def test_a_first_import_replaces_no_function(pair, tmp_path):
         pair.from_file(tmp_path / "dump.rdb")
 
 
+@pytest.mark.parametrize("way", ["repeated", "resumed", "followed", "scanned", "deleted", "flushed"])
+def test_a_later_run_replaces_its_own_functions_but_no_others(pair, way):
+    def load(side, version):
+        run(side, [["function", "load", "replace", f"{LIBRARY} -- {version}"]])
+
+    def has(version):
+        return version.encode() in pair.ours.ask("function", "list", "withcode")
+
+    def change_both():
+        load(pair.theirs, "second")
+        eventually(lambda: has("second"))
+        load(pair.ours, "application")
+        if way in ("deleted", "flushed"):
+            [[_, name, *_]] = decode(pair.theirs.ask("function", "list"))
+            run(pair.theirs, [["function", "delete", name] if way == "deleted" else ["function", "flush"]])
+        else:
+            load(pair.theirs, "third")
+
+    pair.old(SHOP)
+    load(pair.theirs, "first")
+    refused = pytest.raises(ConfigError, match="has another function library")
+    if way in ("repeated", "resumed"):
+        for version in "first", "second":
+            load(pair.theirs, version)
+            with pair.following() if way == "resumed" else nullcontext(way == "repeated" and pair.from_server()):
+                eventually(lambda version=version: has(version))
+        load(pair.ours, "application")
+        load(pair.theirs, "third")
+        with refused:
+            pair.from_server()
+    else:
+        with refused:
+            pair.until_it_ends(pair.following(scan=way == "scanned"), change_both)
+    assert has("application")
+    assert pair.from_server(overwrite=True, scan=way == "scanned").ok
+    assert not has("application")
+
+
 @pytest.mark.parametrize("way", ["followed", "resumed", "repeated"])
 def test_a_key_from_before_the_import_is_spared_when_the_source_creates_it_later(pair, way):
     def collide():
