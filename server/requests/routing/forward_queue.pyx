@@ -58,6 +58,13 @@ cdef const char* WRITE_UNKNOWN = (
 NO_MEMORY = b"-OOM out of memory; the command was not run\r\n"
 
 
+cdef bint _has_outlasted_stall(Levels levels, const Batch* batch) noexcept nogil:
+    """Whether a node of this region has had a batch for as long as a busy leader may stay."""
+    if batch.state != BATCH_SENT or batch.member >= FIRST_AWAY or levels.watchdog.limit_ns == 0:
+        return False
+    return monotonic_ns() - batch.sent_ns >= max(levels.watchdog.limit_ns, levels.timeout_ns)
+
+
 cdef uint64_t _moved_mask(list moved, uint64_t members) except? 0:
     cdef uint64_t found = 0
     for before, after in enumerate(moved):
@@ -289,6 +296,11 @@ cdef class ForwardQueue:
         cdef int target, flags = slot.flags | (FLAG_FOLLOWS if slot.homed else 0)
         if self.is_abandoned(slot):
             answer(self.connections, slot, b"")
+            return
+        if _has_outlasted_stall(self.levels, batch):
+            # It may be the command that has stalled its leader, and would stall the successor too.
+            self.counters.expired += 1
+            answer(self.connections, slot, WRITE_EXPIRED if slot.writes else READ_EXPIRED)
             return
         parser_next(&self.rereader, text, slot.size, &consumed)
         command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED, self.levels.databases)

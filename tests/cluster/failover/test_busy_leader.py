@@ -115,3 +115,20 @@ def test_a_stuck_or_suspended_leader_is_replaced(tmp_path: Path, pool: ThreadPoo
         )
         assert others[1].incr("n") == 2
         leader.process.kill()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+def test_a_stuck_script_does_not_run_again_at_the_successor(tmp_path: Path, command: str) -> None:
+    with running_region(tmp_path, 3, *OPTIONS, "--busy-timeout-ms=2000") as region, ExitStack() as clients:
+        region.wait_leaders()
+        leader = leader_of(region, "n")
+        others = [clients.enter_context(node.client()) for node in region.nodes if node is not leader]
+        assert others[0].incr("n") == 1
+        with pytest.raises(redis.ResponseError, match="TIMEOUT"):
+            others[0].execute_command(command, WRITE_AND_SPIN if command == "EVAL" else SPIN, 1, "n", 3600)
+        eventually(
+            lambda: any(each.info("replication")["leadership"] == "leader" for each in others), seconds=READY_SECONDS
+        )
+        assert [each.incr("n") for each in others] == [2, 3]
+        leader.process.kill()
