@@ -77,9 +77,9 @@ class Fleet:
 
     def writers_at(self, node):
         with self._region.client(node) as client:
-            return [
-                each["name"] for each in client.client_list() if each["cmd"] in ("set", "get") and each["idle"] == "0"
-            ]
+            writers = [each for each in client.client_list() if each["cmd"] in ("set", "get") and each["idle"] == "0"]
+        ports = node.redis_port, self._region.cluster_address(node)[1]
+        return [each["name"] for each in writers if int(each["laddr"].rpartition(":")[2]) in ports]
 
     def wait_for_writes_at(self, node, names=None):
         self._wait_for(names, lambda: self.writers_at(node))

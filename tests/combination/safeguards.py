@@ -1,9 +1,11 @@
-"""Checks that a script's messages are bounded, a webhook's credentials are hidden, and WATCH sees undone changes."""
+"""Checks of a script's messages, a webhook's credentials, WATCH, and the CLIENT commands across nodes."""
 
+import re
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 from tests.cluster.processes import HOST
-from tests.combination.connection import Connection, Rejected
+from tests.combination.connection import Connection, Rejected, Unknown
 from tests.combination.findings import until
 from tests.combination.partitions import DATABASE
 
@@ -70,6 +72,33 @@ def exec_after_an_undone_change(cluster, node):
     return until(attempt, "the transaction runs")[-1]
 
 
+def control_a_worker(node, other):
+    """Lists, unblocks and closes at `node` a client of `other`. Raises Stuck if it is out of reach."""
+    with Connection(node) as operator, ThreadPoolExecutor(1) as pool, Connection(other, DATABASE) as worker:
+        worker.call("CLIENT", "SETNAME", "worker")
+        own_id = worker.call("CLIENT", "ID")
+
+        def listed():
+            return re.findall(rb"id=(\d+) .* name=worker ", operator.call("CLIENT", "LIST"))
+
+        def is_closed():
+            operator.call("CLIENT", "KILL", "ID", own_id)
+            try:
+                return not worker.call("PING")
+            except Unknown:
+                return True
+
+        until(lambda: listed() == [b"%d" % own_id], f"{node.name} lists the client of {other.name}")
+        popped = pool.submit(worker.call, "BLPOP", "absent", 0)
+        until(lambda: popped.done() or operator.call("CLIENT", "UNBLOCK", own_id), "the client is unblocked")
+        popped.result()
+        until(is_closed, "its connection is closed")
+
+
+def _is_linked(run, node, other):
+    return run.plan.transport != "kafka" or other.region == node.region
+
+
 def check(run, rng, fault):
     cluster = run.cluster
     cluster.wait_ready()
@@ -78,6 +107,7 @@ def check(run, rng, fault):
         run.report("a script's messages count towards a limit", node.name, repr(found))
     if (reply := exec_after_an_undone_change(cluster, node)) is not None:
         run.report("WATCH sees a change that was undone", node.name, repr(reply))
+    control_a_worker(node, rng.choice([each for each in cluster.nodes if _is_linked(run, node, each)]))
     if shown := outputs_with_the_secret(cluster, node):
         run.report("a webhook's credentials are hidden", node.name, repr(shown))
     with fault:

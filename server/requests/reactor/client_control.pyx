@@ -26,6 +26,10 @@ cdef class ClientControl:
         self.schedule, self.executor, self.connections = schedule, schedule.executor, schedule.connections
         self.pauses = {}
 
+    def skip_ids(self, uint64_t count):
+        """Leave the next `count` ids of connections unused."""
+        self.connections.newest_id += count
+
     def refuse_sentinel_clients(self, bint refuse):
         """Start or stop closing new connections to the sentinel port."""
         self.connections.refuses_sentinel = refuse

@@ -152,6 +152,7 @@ class Web:
             memory,
         )
         self.margins: MarginMonitor = MarginMonitor(self, core.clock, redis.tls, redis.control.pause)
+        redis.control.clients.span_cluster(self.inspector)
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
         regions.erasures.agent.watchers.append(self.workload.forget)

@@ -1,8 +1,9 @@
-"""The CLIENT subcommands that name, list, unblock and close this node's connections."""
+"""The CLIENT subcommands that name a connection, and that list, unblock and close those of all nodes."""
 
+import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import DEFAULT
@@ -14,12 +15,15 @@ from everwrite.server.services.admin.client_filters import Filters, is_filter
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers, Host
+    from everwrite.server.services.inspection.inspector import Inspector
 
 __all__ = ["ClientCommands", "plain_name", "set_name"]
 
 UNIX_ADDRESS: Final = "local"
 FAILOVER_NAME: Final = "ew.failover"
 ENDPOINT_TYPES: Final = ("internal-ip", "internal-fqdn", "external-ip", "external-fqdn", "none")
+# The first id of a node is random, so that an id names one connection in the cluster. A double holds it exactly.
+FIRST_ID_BITS: Final = 48
 
 
 def plain_name(arg: bytes, what: str) -> str:
@@ -41,6 +45,13 @@ class ClientCommands:
     def __init__(self, host: Host, more_fields: Sequence[Callable[[Client], Mapping[str, object]]]) -> None:
         self._host = host
         self._more_fields = more_fields
+        self._inspector: Inspector | None = None
+
+    def span_cluster(self, inspector: Inspector) -> None:
+        """Let LIST, KILL and UNBLOCK cover the connections of every node that `inspector` reaches."""
+        self._inspector = inspector
+        self._host.frontend.client_control.skip_ids(secrets.randbits(FIRST_ID_BITS))
+        inspector.topics["clients"] = self._serve
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
@@ -51,9 +62,9 @@ class ClientCommands:
             "client|setinfo": _set_info,
             "client|capa": lambda client, args: OK,
             "client|info": lambda client, args: Verbatim(self._line(client)),
-            "client|list": self._list,
-            "client|kill": self._kill,
-            "client|unblock": self._unblock,
+            "client|list": self._run_everywhere,
+            "client|kill": self._run_everywhere,
+            "client|unblock": self._run_everywhere,
             "client|no-evict": _no_evict,
             "client|no-touch": _switch,
             "client|maint_notifications": _maintenance_notices,
@@ -112,39 +123,68 @@ class ClientCommands:
         # A line shows only the beginning of a user's name.
         return [each for each in clients if filters.accept(self._fields(each) | {"user": each.user or DEFAULT})]
 
-    def _filters(self, caller: Client, words: list[bytes]) -> Filters:
-        return Filters(words, caller.id, self._host.access.directory.users)
+    def _run_everywhere(self, client: Client, args: list[bytes]) -> object:
+        own, inspector = self._run_here(client, args), self._inspector
+        # To cluster and Sentinel clients each node is a server of its own.
+        if inspector is None or not inspector.connected() or client.clustered or client.sentinel:
+            return _reply_from(args, [own])
 
-    def _list(self, client: Client, args: list[bytes]) -> object:
+        async def ask_others() -> object:
+            answers = await inspector.poll("clients", lambda _node: tuple(args), type(own), relayed=True)
+            return _reply_from(args, [own, *(answers[node] for node in sorted(answers))])
+
+        return self._host.access.later(client, ask_others)
+
+    def _serve(self, *args: bytes) -> str | int | None:
+        try:
+            return self._run_here(None, [*args])
+        except CommandError:
+            return None  # the command names a user that has not arrived here
+
+    def _run_here(self, caller: Client | None, args: list[bytes]) -> str | int:
+        """The lines of this node's connections, or how many were closed or unblocked."""
+        if (action := word(args[1])) == "unblock":
+            return self._unblock(args)
+        return self._list(caller, args) if action == "list" else self._kill(caller, args)
+
+    def _filters(self, caller: Client | None, words: list[bytes]) -> Filters:
+        return Filters(words, caller.id if caller else 0, self._host.access.directory.users)
+
+    def _list(self, caller: Client | None, args: list[bytes]) -> str:
         words = args[2:]
         if words[1:] and word(words[0]) == "id" and not any(map(is_filter, words[1:])):
             # Redis's form, which has its own error and takes any number.
             ids = {integer(each, "ERR Invalid client ID") for each in words[1:]}
-            chosen = [each for each in self._chosen(self._filters(client, [])) if each.id in ids]
+            chosen = [each for each in self._chosen(self._filters(caller, [])) if each.id in ids]
         else:
-            chosen = self._chosen(self._filters(client, words))
-        return Verbatim("".join(map(self._line, chosen)))
+            chosen = self._chosen(self._filters(caller, words))
+        return "".join(map(self._line, chosen))
 
-    def _kill(self, client: Client, args: list[bytes]) -> object:
-        by_address = len(args) == 3
-        words = [b"addr", args[2]] if by_address else [b"skipme", b"yes", *args[2:]]
-        chosen = self._chosen(self._filters(client, words))
+    def _kill(self, caller: Client | None, args: list[bytes]) -> int:
+        words = [b"addr", args[2]] if len(args) == 3 else [b"skipme", b"yes", *args[2:]]
+        chosen = self._chosen(self._filters(caller, words))
         for each in chosen:
-            if each.id == client.id:
-                client.close_after_reply()
+            if caller and each.id == caller.id:
+                caller.close_after_reply()
             else:
                 self._host.frontend.close_client(each.id)
-        if by_address:
-            return OK if chosen else Error("ERR No such client")
         return len(chosen)
 
-    def _unblock(self, client: Client, args: list[bytes]) -> object:
+    def _unblock(self, args: list[bytes]) -> int:
         if len(args) > 4:
-            return Error("ERR unknown subcommand or wrong number of arguments for 'unblock'. Try CLIENT HELP.")
+            raise CommandError("ERR unknown subcommand or wrong number of arguments for 'unblock'. Try CLIENT HELP.")
         reason = word(args[3]) if len(args) == 4 else "timeout"
         if reason not in ("timeout", "error"):
-            return Error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+            raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
         return int(self._host.frontend.client_control.unblock(max(integer(args[2]), 0), error=reason == "error"))
+
+
+def _reply_from(args: list[bytes], answers: list[Any]) -> object:
+    if (action := word(args[1])) == "list":
+        return Verbatim("".join(answers))
+    if action == "kill" and len(args) == 3:
+        return OK if any(answers) else Error("ERR No such client")
+    return sum(answers)
 
 
 def _set_name(client: Client, args: list[bytes]) -> object:

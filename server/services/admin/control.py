@@ -74,6 +74,7 @@ class Control:
         self.info_fields["memory"].append(self._script_memory)
         self._keyspace = KeyspaceInfo(host.store, lambda: host.frontend.key_map)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]
+        self.clients = ClientCommands(host, self.client_fields)
         self._commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "info": self._answer_info,
             "config|resetstat": self._reset_statistics,
@@ -82,7 +83,7 @@ class Control:
             **self.parameters.handlers(),
             **server.handlers(),
             **compaction.handlers(),
-            **ClientCommands(host, self.client_fields).handlers(),
+            **self.clients.handlers(),
             **self.pause.handlers(),
             **ConnectionCommands(host, self.resets, self.hello_fields).handlers(),
         }

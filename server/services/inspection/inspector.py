@@ -76,6 +76,8 @@ EVENTS_MAX: Final = 20
 UNREACHABLE: Final = "no node has a connection to it"
 SILENT: Final = "it does not answer in time"
 
+_Argument = int | tuple[bytes, ...] | None
+
 
 class InspectedNode(Protocol):
     """The parts of a node that the inspector reads."""
@@ -125,6 +127,7 @@ class _Query(msgspec.Struct, frozen=True, omit_defaults=True):
     cancel: str = ""  # the id of an operation to cancel instead
     cursor: bytes | None = None  # asks only for this page of `key`
     argument: int | None = None  # of `topic`
+    words: tuple[bytes, ...] = ()  # its arguments instead; release 0.6 would fail on another type of `argument`
 
 
 class Inspector:
@@ -278,7 +281,7 @@ class Inspector:
         return found, sorted(nodes - found.keys())
 
     async def poll[T](
-        self, topic: str, argument_for: Callable[[str], int], kind: type[T], *, relayed: bool
+        self, topic: str, argument_for: Callable[[str], _Argument], kind: type[T], *, relayed: bool
     ) -> dict[str, T]:
         """The other nodes' answers about a topic.
 
@@ -295,10 +298,14 @@ class Inspector:
         routes: Mapping[str, Sequence[str]],
         topic: str,
         kind: type[T],
-        argument_for: Callable[[str], int | None] = lambda _node: None,
+        argument_for: Callable[[str], _Argument] = lambda _node: None,
     ) -> dict[str, T]:
         async def ask(name: str, _seconds: float) -> T | Outcome:
-            answer = await self._send(routes[name], _Query(topic=topic, argument=argument_for(name)), CALL_SECONDS)
+            given = argument_for(name)
+            query = (
+                _Query(topic=topic, words=given) if isinstance(given, tuple) else _Query(topic=topic, argument=given)
+            )
+            answer = await self._send(routes[name], query, CALL_SECONDS)
             if isinstance(answer, Outcome):
                 return answer
             try:
@@ -419,7 +426,7 @@ class Inspector:
                 return msgspec.msgpack.encode((isinstance(error, ConfigError), str(error)))
             return msgspec.msgpack.encode((False, ""))
         if query.topic in self.topics:
-            result = self.topics[query.topic](*(() if query.argument is None else (query.argument,)))
+            result = self.topics[query.topic](*(query.words if query.argument is None else (query.argument,)))
             for region in {*query.via} - {self._node.config.region} if query.topic in self.redactions else ():
                 if withheld := self._residency.withheld(region):
                     result = self.redactions[query.topic](result, withheld.__contains__)

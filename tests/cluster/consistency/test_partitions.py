@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from tests.cluster.processes import http_get
-from tests.combination import partitions
+from tests.combination import partitions, safeguards
 from tests.combination.cluster import FIRST_REGION, Cluster
 from tests.combination.connection import Connection
 from tests.combination.findings import until
@@ -46,6 +46,15 @@ def test_the_feed_takes_back_a_change_that_the_next_region_lacks(cluster):
 
 def test_a_subscriber_reads_the_write_before_a_message(cluster):
     assert partitions.reads_after_messages(cluster, "r1") == {b"new"}
+
+
+def test_a_query_misses_no_document_of_a_backlog(cluster):
+    assert partitions.documents_missed_in_a_backlog(cluster, "r1", 10_000) == 0
+
+
+def test_client_commands_reach_the_connections_of_other_nodes(cluster):
+    for node in cluster.nodes:
+        safeguards.control_a_worker(cluster.nodes[-1], node)
 
 
 def test_an_alias_names_no_unbuilt_index(cluster):

@@ -125,7 +125,8 @@ def test_the_cluster_lists_and_client_commands(site, path):
         assert re.search(rf"addr={peer.address} .* name=hot .* user=app ", peer.ask("CLIENT", "INFO").decode())
         assert f"addr={peer.address} ".encode() in site.ask(entry, "CLIENT", "LIST", "NAME", "hot")
         assert b"addr= " not in site.ask(runner, "CLIENT", "LIST")
-        assert site.ask(entry, "CLIENT", "KILL", peer.address) == b"+OK\r\n"
+        assert site.ask(runner, "CLIENT", "LIST").count(b" name=hot ") == 1
+        assert site.ask(runner, "CLIENT", "KILL", peer.address) == b"+OK\r\n"
         assert peer.ended()
 
 
