@@ -16,6 +16,7 @@ import click
 from everwrite.server.commands.handlers.command_table import GROUP_OF, SUBCOMMANDS, TABLE
 from everwrite.server.commands.handlers.merges import Merge, Order, Outcome
 from everwrite.server.commands.handlers.rows import Row
+from everwrite.server.commands.types.folders import type_modules
 from everwrite.server.common.settings import global_settings
 from everwrite.server.common.settings.config import SETTINGS
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS
@@ -59,10 +60,8 @@ CLASSES = {
     Order.ENCLOSED: ("enclosed", "The commands that it encloses decide."),
 }
 # Redis documents what these commands do, so their notes have only the differences.
-DATA_GROUPS = {
-    "string", "hash", "set", "list", "sorted-set", "geo", "bitmap", "hyperloglog", "stream", "json", "bf", "blocking",
-    "generic", "transactions", "scripting", "pubsub",
-}  # fmt: skip
+DATA_GROUPS = {each.GROUP for each in type_modules("*rows.py")}
+DATA_GROUPS |= {"blocking", "generic", "transactions", "scripting", "pubsub"}
 # In the other groups, the commands and containers whose summaries say no more than Redis's documentation.
 AS_IN_REDIS = {
     "auth", "echo", "hello", "quit", "reset", "select", "time", "command", "latency",

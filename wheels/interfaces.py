@@ -5,7 +5,6 @@ The output is plain Python, so editors and mypy see exact signatures, and a clie
 """
 
 import ast
-import inspect
 import re
 from collections.abc import Iterator
 from copy import deepcopy
@@ -174,6 +173,8 @@ class ClientModule:
         for word in command[1:]:
             name = word.removeprefix("*")
             if word == "...":
+                if not isinstance(operation.options.get("args"), ast.Lambda):
+                    raise DeclarationError(f"{operation.name} needs a lambda as `args` for the ... of {command[0]}")
                 words.append(f"*({ast.unparse(operation.options['args'].body)})")
             elif name in annotations:
                 coder = self._constant("coder_of", annotations[name])
@@ -188,7 +189,8 @@ class ClientModule:
 
 def docstring_of(text: str, depth: int) -> str:
     """A docstring as source lines, indented `depth` times."""
-    lines = f'"""{inspect.cleandoc(text)}"""'.replace("\\", "\\\\").splitlines()
+    escaped = re.sub(r'\\|"(?="|$)', r"\\\g<0>", text)
+    lines = f'"""{escaped}"""'.splitlines()
     return "".join(f"{'    ' * depth}{line}".rstrip() + "\n" for line in lines)
 
 

@@ -22,8 +22,7 @@ class Change(msgspec.Struct, array_like=True, gc=False):
             remove the key. "snapshot_begin", "snapshot_end" and "rewind" have no key. In a feed of full states,
             "omitted" stands for the "set" of a collection or document above 1 MiB.
         key: The key, without its database.
-        type: "string", "hash", "set", "zset", "list", "stream", "json", "hyperloglog", "bloom", "multi", "flag",
-            "max", "min" or "bounded counter"; "none" if it is no longer known.
+        type: The type's name, such as "string", "hash", "zset" or "json"; "none" if it is no longer known.
         value: Of a string its bytes, of "json" its text as bytes, of "multi" a list of bytes, of a flag True, and of
             the other types without elements an integer.
         elements: Of a hash, set, zset, list or stream, by name; None marks a removed one. A set's members map to True

@@ -18,7 +18,7 @@ from everwrite.server.services.web.data.execution import OPERATIONS
 from everwrite.types.table import TYPE_FOLDERS
 from tests.project.sources import sources
 from tests.support import ROOT
-from wheels.interfaces import DeclarationError, generate
+from wheels.interfaces import DeclarationError, docstring_of, generate
 
 VIEWS = sorted(ROOT.glob("engine/types/*/view.py"))
 DECLARATION = re.compile(r"(read|write)\(|embedded_(read|write)$")
@@ -121,6 +121,7 @@ def test_the_clients_views_do_not_load_the_store():
         ('@read("A")\ndef size(self) -> int: ...\n@read("B", name="size")\ndef __len__(self) -> int: ...', "twice"),
         ('@read("A")\ndef one(self) -> int: ...\n@write("A")\ndef two(self) -> int: ...', "as once and as read"),
         ('@read("A membr")\ndef one(self, member: bytes) -> int: ...', "no parameter membr"),
+        ('@read("A ...", args=words)\ndef one(self, member: bytes) -> int: ...', "needs a lambda"),
         ('@read("A", without="a")\ndef one(self, a: int = 0, b: int = 0) -> int: ...', "not its last"),
     ],
 )
@@ -131,3 +132,8 @@ def test_an_invalid_declaration_stops_the_build(tmp_path, methods, message):
         (tmp_path / name).write_text(text, encoding="utf-8")
     with pytest.raises(DeclarationError, match=message):
         generate(tmp_path)
+
+
+@pytest.mark.parametrize("text", ['ends with "a quote"', 'has """ and \\n', "two\n\nparagraphs"])
+def test_a_docstring_is_copied_exactly(text):
+    assert ast.literal_eval(docstring_of(text, 0)) == text
