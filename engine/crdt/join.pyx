@@ -174,13 +174,18 @@ cdef int join_register(
 
     `over` is the write that the incoming one replaced (0, 0: none): when that isn't what
     stands here, the two were concurrent, and the loser's dot is kept for the curious.
-    A fold and a write that `yields` compete with their `rank` first. A fold is no conflict.
+    A fold and a write that `yields` compete with their `rank` first. A fold is no conflict. It repeats only stable
+    yielding writes, so one above its rank is newer than its content, unless a plain write has defeated that.
     """
     cdef int order
     cdef int outcome
     cdef uint64_t held = mine.rank or mine.dot.timestamp, given = rank or dot.timestamp
     if not rank:
         mine.overwritten = max(mine.overwritten, dot.timestamp)
+    elif yields and head_is_fold(mine) and rank >= mine.overwritten:
+        given = dot.timestamp
+    elif mine.yields and not yields and mine.rank >= mine.overwritten:
+        held = mine.dot.timestamp
     if not mine.has_register:
         order = -1
     else:
@@ -288,8 +293,8 @@ cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     cdef int i
     if (mine.has_record or theirs.has_record) and (status := join_lifetime(mine, theirs)) < 0:
         return status
-    outcome |= _join_registers(mine, theirs)
     mine.overwritten = max(mine.overwritten, theirs.overwritten)
+    outcome |= _join_registers(mine, theirs)
     if (status := _join_deadlines(mine, theirs)) < 0:
         return status
     outcome |= status

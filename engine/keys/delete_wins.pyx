@@ -5,14 +5,14 @@ from libc.string cimport memmove
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, CHANGE_STAMPED, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_GUARD, PART_REGISTER,
-    PART_REPLACEMENT, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_SUPERSEDES, STAMP_YIELDS, Change, Part, change_parse,
-    dot_at, is_eviction, part_next, put_dot, put_stamp,
+    PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_SUPERSEDES, STAMP_YIELDS, Change, Part,
+    change_parse, dot_at, is_eviction, part_next, put_dot, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_BITS, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
-    head_find, head_is_fold, head_kind, head_row, reset_row, rows_find,
+    ELEMENT_KINDS, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
+    head_kind, head_row, reset_row, rows_find,
 )
 from everwrite.crdt.ttl.lifetimes cimport remove_ttl_entries
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
@@ -30,6 +30,7 @@ cdef enum Effect:
     OVERWRITES = 2          # it is a SET or a delete
     REPLACES = 4            # it is the record of a replacement
     REFILLS = 8             # a document's new root follows its tombstone
+    FOLDS = 16              # it only repeats the value
 
 
 cdef inline bint _has_unstable_delete(Keyspace keys) noexcept nogil:
@@ -110,6 +111,8 @@ cdef int _effects_of(const Change* change) noexcept nogil:
             if part_next(&r, &part) == 1 and part.tag == PART_REPLACEMENT:
                 return REPLACES
             return OVERWRITES | (REFILLS if part.tag == PART_ELEMENT and part.flags else 0)
+        if part.tag == PART_REGISTER and part.flags == REGISTER_FOLD:
+            return FOLDS
         if part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags == 0):
             return OVERWRITES | ADDS
         if part.tag == PART_COUNTER or (part.tag == PART_ELEMENT and part.flags):
@@ -154,7 +157,7 @@ cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
         return Status.OK
     if _is_winning_delete(&change):
         return Status.OK
-    cdef int effects = _effects_of(&change)
+    cdef int effects = _effects_of(&change) & ~FOLDS
     cdef bint creates = effects & ADDS and (not head_kind(head) or head_expired(head, keys.clock.now_ms()))
     cdef uint8_t stamp = STAMP_SUPERSEDES if has_yielded(head, own) else 0
     # A winning delete could remove a plain write that has already defeated this one at some replicas.
@@ -178,10 +181,7 @@ cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
     if stamp & STAMP_YIELDS:
         # Another home's basis would shield this origin's earlier updates only where a late delete has yet to arrive.
         change.basis = min(_seen_basis(keys, STAMP_YIELDS if continues else stamp), change.dot.timestamp)
-        # A concurrent fold of the old bits would beat the inherited rank.
-        if (creates and not (restores or continues) and _may_meet_late_release(keys)) or (
-            effects & OVERWRITES and (head_is_fold(head) or head_find(head, KIND_BITS) != NULL)
-        ):
+        if creates and not (restores or continues) and _may_meet_late_release(keys):
             change.basis = change.dot.timestamp
     return _restamp_delta(keys, &change, stamp) if stamp else Status.OK
 
@@ -207,7 +207,7 @@ cdef int guard_overwrite(Keyspace keys) noexcept nogil:
         return Status.OK
     change_parse(buffer_slice(&keys.delta), &change)
     cdef int effects = _effects_of(&change)
-    cdef bint adds = effects == ADDS or (effects & REFILLS and keys.absent)
+    cdef bint adds = effects in (ADDS, FOLDS) or (effects & REFILLS and keys.absent)
     if not (adds and may_yield(keys) and keys.includes(dot.origin, dot.timestamp)):
         return Status.OK
     return put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 1) or put_dot(&keys.delta, dot)

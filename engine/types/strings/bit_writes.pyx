@@ -10,7 +10,7 @@ from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.state cimport (
     BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, Sum, element_free, element_init,
-    head_count, head_deadline, head_expired, register_deadline, rows_sum, show, wide_t,
+    head_count, head_deadline, head_expired, head_write_dot, register_deadline, rows_sum, show, wide_t,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
@@ -326,12 +326,19 @@ cdef int _fold_if_due(Keyspace keys) noexcept nogil:
     return min(_fold_stable(keys, FOLD_WRITES_MIN), 0)
 
 
+cdef inline bint _may_be_defeated(Keyspace keys) noexcept nogil:
+    """Whether the register is a yielding write that a plain one may yet replace. A fold of it would beat both."""
+    return keys.head.yields and not vector_covers(keys.background(), keys.head.dot.origin, keys.head.dot.timestamp)
+
+
 cdef int _fold_stable(Keyspace keys, int64_t writes_min) noexcept nogil:
     """Fold the stable writes if there are enough: 1, 0, or an error."""
     cdef wide_t total
     cdef Dot newest
     if rows_sum(keys.head.rows, keys.head.size, &total, &newest):
         return 0    # a fold that loses would still reset these increments
+    if _may_be_defeated(keys):
+        return 0
     cdef int64_t stable = _foldable_writes(keys, False, True), size = size_with_bits(keys, keys.head.value)
     if size < 0 or stable < max(size // FOLD_BYTES_PER_WRITE, writes_min):
         return <int>min(stable, size, 0)
@@ -367,18 +374,25 @@ cdef uint64_t _fold_rank(Keyspace keys) noexcept nogil:
         rank = max(rank, horizon.dots[i].timestamp)
     if register_deadline(&keys.head):
         rank = min(rank, keys.head.ttls[0].dot.timestamp if keys.head.ttl_count else keys.head.expiry_dot.timestamp)
-    return max(rank, keys.head.rank or keys.head.dot.timestamp)
+    return max(rank, head_write_dot(&keys.head).timestamp)
 
 
 cdef int _fold_writes(Keyspace keys, bint stable_only, int64_t restated_ttl) noexcept nogil:
     cdef Slice value
+    cdef bint is_ordered = keys.yields
     cdef int status = delta_begin(keys) or <int>min(_foldable_writes(keys, True, stable_only), 0)
     status = status or min(show_with_bits(keys, &value), 0)
-    status = status or put_register(&keys.delta, REGISTER_FOLD, keys.head.dot, value)
-    status = status or put_u64(&keys.delta, _fold_rank(keys))
+    if _may_be_defeated(keys):
+        # A yielding SET takes the place of the fold.
+        keys.yields, restated_ttl = True, head_deadline(&keys.head)
+        status = status or put_register(&keys.delta, 0, keys.head.dot, value)
+    else:
+        status = status or put_register(&keys.delta, REGISTER_FOLD, keys.head.dot, value)
+        status = status or put_u64(&keys.delta, _fold_rank(keys))
     if restated_ttl:
         status = status or put_expiry(&keys.delta, restated_ttl)
     status = status or put_floors(&keys.delta, keys.head.rows, keys.head.size) or delta_end(keys)
+    keys.yields = is_ordered
     # The head's value is borrowed from the delta, which the caller is about to overwrite.
     keys.bitmap.size, value = 0, keys.loaded_key()
     status = status or put_bytes(&keys.bitmap, value.data, value.size)

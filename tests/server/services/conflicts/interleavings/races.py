@@ -61,9 +61,8 @@ def has_known_race(case: Case) -> bool:
     plain = [
         {each.split()[0] for unit in side if not is_ordered(unit) for each in unit.commands} for side in case.sides
     ]
-    rewrites_bitmap = "setbit" in case.setup or any(each & {"setbit", "setrange"} for each in names)
     has_ttl = "pexpire" in case.setup or any("pexpireat" in each for each in names)
-    if (rewrites_bitmap or has_ttl) and any(each & {"set", "del"} for each in plain):
+    if has_ttl and any(each & {"set", "del"} for each in plain):
         return True
     for side, found in zip(case.sides, names, strict=True):
         found |= {"any", "ordered"} if any(map(is_ordered, side)) else {"any"}
