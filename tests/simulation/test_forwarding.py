@@ -109,6 +109,26 @@ def test_a_third_region_relays_over_a_lost_link_before_clients_time_out(monkeypa
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("seed", [2, 3, 5])
+def test_a_former_leader_that_returns_to_other_regions_first_delays_no_command(seed):
+    cluster = Served((3, 3), seed)
+    former = cluster.node_of("r0", leads=True)
+    cluster.spared = [former]
+    cluster.start_clients()
+    cluster.wait(1 + cluster.random.random())
+    former.crash()
+    cluster.wait(6)
+    for other in cluster.regions["r0"]:
+        cluster.network.cut(former, other)
+    cluster.start(former)
+    began = cluster.world.now
+    cluster.wait(6)
+    assert cluster.longest_pause(began) < 1.5
+    cluster.finish()
+    cluster.check()
+
+
+@pytest.mark.soak
 def test_a_reply_is_given_up_if_its_relay_cannot_supply_the_log(monkeypatch):
     monkeypatch.setattr(RegionLogs, "_arrive", _never_relayed(RegionLogs._arrive))
     cluster, replies = Served((1, 1, 1), 1), []
@@ -133,6 +153,28 @@ def test_a_command_that_never_reached_a_lost_home_of_one_node_runs_at_the_new_ho
     assert replies == [[1], [2]]
 
 
+@pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.parametrize("sizes", sized([(1, 1, 1)], [(1, 1, 1), (3, 3)]))
+def test_a_script_on_its_way_to_a_busy_home_that_is_lost_runs_once(monkeypatch, sizes, has_run):
+    cluster, replies = Served(sizes, 1), []
+    home, client = cluster.regions["r0"], cluster.regions["r1"][0]
+    script = [b"EVAL", b"return redis.call('INCR', KEYS[1] .. ':undeclared')", b"1", QUEUE]
+    cluster.send(client, [script], replies.append)
+    cluster.wait(2)
+    # The request or its reply is delayed, while the home's later writes still replicate.
+    monkeypatch.setattr(HomeServer, "_result_of" if has_run else "_start", _never)
+    client.path.send_pipeline([script], 0, 2 * FAILOVER_SECONDS, replies.append)
+    cluster.wait(0.3)
+    cluster.send(home[0], [[b"RPUSH", QUEUE, b"a"]], bool)
+    cluster.wait(0.5)
+    for node in home:
+        node.crash()
+    monkeypatch.undo()
+    cluster.wait(FAILOVER_SECONDS)
+    assert "WRITETIMEOUT" in str(replies[1]) if has_run else replies[1] == [2]
+    assert cluster.ask(client, b"GET", QUEUE + b":undeclared") == b"2"
+
+
 @pytest.mark.parametrize(("tunnelled", "may_relay"), [("", False), ("home", True), ("third", True)])
 def test_nothing_is_relayed_with_residency_rules_or_through_kafka(tunnelled, may_relay):
     paths = HomePaths(lambda: {"home": [], "third": ["third/b"]}, tunnelled.__eq__, lambda: may_relay)
@@ -145,6 +187,19 @@ def test_a_short_deadline_does_not_start_a_relay():
     assert paths.choose(1, "home", "a").node == "home/a"
     paths.failed(3, "home", paths.choose(1, "home", "a"), 1)
     assert [paths.choose(now, "home", "a").node for now in (3, 7, 9)] == ["third/b", "third/b", "home/a"]
+
+
+def test_only_the_silent_node_is_avoided_and_a_node_that_refuses_is_not_asked_again():
+    paths = HomePaths(lambda: {"home": ["home/a", "home/b", "home/c"]}, lambda _: False, lambda: False)
+    paths.failed(2, "home", paths.choose(0, "home", "a"), 0)
+    assert paths.choose(3, "home", "b").node == "home/b"
+    asked = []
+    for _ in range(4):
+        asked.append(hop := paths.choose(3, "home", "a"))
+        paths.refused(3, "home", hop)
+    assert [hop.node for hop in asked] == ["home/c", "home/b"] * 2
+    paths.refused(8, "home", hop)
+    assert paths.choose(8, "home", "a").node == "home/a"
 
 
 @pytest.mark.parametrize("seed", seed_range(sized(1, 5)))
@@ -195,6 +250,10 @@ def _never_relayed(arrive):
         return await arrive(logs, frontier)
 
     return stalled
+
+
+async def _never(*_):
+    await trio.sleep_forever()
 
 
 async def _at_once(*_):

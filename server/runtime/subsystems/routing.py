@@ -16,6 +16,7 @@ from everwrite.server.replication.replicator.network.transport import Transport
 from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.forwarding.forwarder import HomeForwarder
 from everwrite.server.requests.homes.forwarding.frontiers import RegionLogs
+from everwrite.server.requests.homes.forwarding.lost_attempts import log_start
 from everwrite.server.requests.homes.forwarding.paths import HomePaths
 from everwrite.server.requests.homes.forwarding.server import HomeServer
 from everwrite.server.requests.homes.generations import Generations
@@ -153,8 +154,9 @@ class Routing:
         )  # fmt: skip
         outbound.away_watchers.append(self.forwarder.send_batch)
         self.home_server = HomeServer(
-            frontend, coordination, remote, homes.table, logs, paths, self.recovery, replicator.peers.is_congested
-        )
+            frontend, coordination, remote, homes.table, logs, paths, self.recovery, replicator.peers.is_congested,
+            partial(log_start, store, transport.local_write),
+        )  # fmt: skip
 
     def _earliest_ms(self) -> int:
         return self._core.store.wall_ms() - self._core.config.max_clock_drift_ms

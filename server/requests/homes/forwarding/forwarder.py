@@ -33,7 +33,7 @@ from everwrite.server.replication.protocol.wire.request_flags import BLOCKING, C
 from everwrite.server.replication.protocol.wire.request_kinds import AT_HOME
 from everwrite.server.requests.homes.forwarding.frontiers import Frontier, RegionLogs
 from everwrite.server.requests.homes.forwarding.leaders import HomeLeaders
-from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_effect
+from everwrite.server.requests.homes.forwarding.lost_attempts import left_no_effect, may_have_started
 from everwrite.server.requests.homes.forwarding.messages import (
     RESULTS,
     Acks,
@@ -98,6 +98,7 @@ class _Shipment:
     attempt: int = 0
     sent_at: float = 0.0
     since: int = 0  # a timestamp of the leader before which it cannot have run
+    stamp_ms: int = 0  # as in `Run`
 
 
 class HomeForwarder:
@@ -179,8 +180,10 @@ class HomeForwarder:
             outcome = await self._remote.ask(hop.node, AT_HOME, payload, seconds)
             if outcome.data is not None:
                 result = RESULTS.decode(outcome.data)
+                if result.status is Status.NOT_RUN:
+                    self._paths.refused(trio.current_time(), home, hop)
                 if result.leaders is not None and self.leaders.learn(home, result.leaders):
-                    self._paths.recovered(home)
+                    self._paths.recovered(home, [each.node for each in result.leaders])
                     self._route()
                 return result
             self._paths.failed(trio.current_time(), home, hop, began)
@@ -402,10 +405,11 @@ class HomeForwarder:
         home, leader, work = shipment.home, shipment.leader, shipment.work
         shipment.attempt, shipment.sent_at = next(self._attempts), trio.current_time()
         shipment.since = max(self._earliest_ms() << 16, self._store.applied.get(leader.origin, 0))
+        shipment.stamp_ms = self._earliest_ms() if self._table.automatic() else 0
         settled, self._settled[home, leader.node] = self._settled[home, leader.node], []
         run = Run(
             leader.node, shipment.attempt, self._table.region, shipment.level, self.origin_for(home), work, after, held,
-            settled, 0 if leader.tenure else leader.origin,
+            settled, 0 if leader.tenure else leader.origin, shipment.stamp_ms,
         )  # fmt: skip
         result = await self._ask(home, run, min(ANSWER_SECONDS, seconds_until(shipment.deadline)))
         if result is None or result.status is Status.RUNNING:
@@ -500,7 +504,10 @@ class HomeForwarder:
         skipped = bool(shipment.work.flags & CONTEXT)
         commands = [words[skipped:] for words in RespParser().feed(shipment.work.requests)]
         can_tell = cut <= self._store.applied.get(origin, 0) and not self._frontend.quorums.sharded
-        is_lost = can_tell and left_no_effect(self._store, commands, keys, origin, shipment.since)
+        is_lost = can_tell and (
+            not may_have_started(self._store, origin, self._table.region, shipment.stamp_ms)
+            or left_no_effect(self._store, commands, keys, origin, shipment.since)
+        )
         return _NOT_RUN if is_lost else Result(Status.UNKNOWN)
 
     def _partition(self, key: bytes, leader: Leader) -> int:

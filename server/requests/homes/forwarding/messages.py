@@ -57,6 +57,7 @@ class Run(Request, frozen=True, tag=2):
     held: dict[int, int] | None  # what the client's region has; None: run it however far behind that is
     settled: list[int]  # earlier attempts whose results have arrived
     writer: int = 0  # without a tenure: the `Leader.origin` in whose log the sender would look for its effect
+    stamp_ms: int = 0  # the sender's time, for `log_start`; 0: no home fails over
 
 
 class Inquiry(Request, frozen=True, tag=3):

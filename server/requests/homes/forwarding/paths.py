@@ -2,8 +2,8 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 __all__ = ["HomePaths", "Hop"]
@@ -27,7 +27,7 @@ class Hop(NamedTuple):
 @dataclass(slots=True)
 class _Path:
     turn: int = 0
-    avoid_until: float = -math.inf
+    failed_at: dict[str, float] = field(default_factory=dict)  # by node
     relay_until: float = -math.inf
     is_relayed: bool = False
 
@@ -67,8 +67,10 @@ class HomePaths:
         path.is_relayed = bool(relays)
         if relays:
             return Hop(relays[path.turn % len(relays)], path.turn, is_relay=True)
-        if (named := f"{home}/{node}") in nodes and now >= path.avoid_until:
+        preferred = [each for each in nodes if now >= path.failed_at.get(each, -math.inf) + AVOID_SECONDS]
+        if (named := f"{home}/{node}") in preferred:
             return Hop(named, path.turn)
+        nodes = preferred or nodes
         return Hop(nodes[path.turn % len(nodes)], path.turn) if nodes else None
 
     def _relays(self, home: str) -> list[str]:
@@ -84,12 +86,21 @@ class HomePaths:
     def failed(self, now: float, home: str, hop: Hop, sent_at: float) -> None:
         """A request got no answer through this hop."""
         path = self._paths[home]
-        path.turn, path.avoid_until = hop.turn + 1, now + AVOID_SECONDS
+        path.turn, path.failed_at[hop.node] = hop.turn + 1, now
         if hop.is_relay:
             path.relay_until = -math.inf
         elif now - sent_at >= SILENCE_SECONDS:
             path.relay_until, path.is_relayed = now + RELAY_SECONDS, bool(self._relays(home))
 
-    def recovered(self, home: str) -> None:
+    def refused(self, now: float, home: str, hop: Hop) -> None:
+        """A request came back unserved. The hop may be cut off from its region, so the next one takes another."""
+        path = self._paths[home]
+        path.turn = hop.turn + 1
+        path.failed_at = {node: at for node, at in path.failed_at.items() if now < at + RELAY_SECONDS}
+
+    def recovered(self, home: str, leaders: Iterable[str]) -> None:
         """The home has new leaders, which are worth trying directly."""
-        self._paths[home].avoid_until = self._paths[home].relay_until = -math.inf
+        path = self._paths[home]
+        path.relay_until = -math.inf
+        for node in leaders:
+            path.failed_at.pop(f"{home}/{node}", None)

@@ -73,6 +73,8 @@ class _Attempt:
 class HomeServer:
     """Serves the kind `AT_HOME`. `is_congested(now, region)`: whether this node's log to a region has a backlog.
 
+    `log_start(region, stamp_ms)`: see lost_attempts.py.
+
     Invariant: an attempt that is not in `_attempts`, and was sent after this process began and within `KEPT_SECONDS`,
     has not started here, unless its sender has settled it.
     """
@@ -87,7 +89,9 @@ class HomeServer:
         paths: HomePaths,
         recovery: ReplyRecovery | None,
         is_congested: Callable[[float, str], bool],
+        log_start: Callable[[str, int], None],
     ) -> None:
+        self._log_start = log_start
         self._frontend, self._coordination, self._remote, self._table = frontend, coordination, remote, table
         self._logs, self._paths, self._recovery, self._is_congested = logs, paths, recovery, is_congested
         self._attempts: dict[int, _Attempt] = {}
@@ -125,7 +129,7 @@ class HomeServer:
             result = await self._wait(asked, deadline)
         elif isinstance(asked, Acks):
             result = Result(Status.RAN, await self._remote.servers[WAIT](b"%d" % asked.regions, seconds))
-        elif (frontier := await self._logs.frontier(Level.LOCAL_QUORUM, deadline)) is None:
+        elif not self._leaders() or (frontier := await self._logs.frontier(Level.LOCAL_QUORUM, deadline)) is None:
             result = self._not_run()
         else:
             result = Result(Status.RAN, frontier=frontier, leaders=self._leaders())
@@ -178,6 +182,7 @@ class HomeServer:
             return self._not_run()
         attempt = self._attempts[asked.attempt] = _Attempt(asked.region, level, began)
         if isinstance(asked.work, Forward):
+            self._log_start(asked.region, asked.stamp_ms)
             self._run_batch(asked, asked.work, attempt, seconds_until(deadline) * OWN_PART)
         else:
             spawn(self._nursery, self._run_command, asked.work, attempt, seconds_until(deadline) * OWN_PART)

@@ -37,7 +37,7 @@ async def run_command(*_):
 def test_a_reply_waits_for_a_silent_leader_only_if_that_has_other_keys(is_sharded):
     logs, remote = Logs(), SimpleNamespace(servers={SESSION: run_command})
     coordination = SimpleNamespace(node="n", holds_all_keys=not is_sharded)
-    server = HomeServer(None, coordination, remote, None, logs, None, None, lambda *_: False)
+    server = HomeServer(None, coordination, remote, None, logs, None, None, lambda *_: False, None)
 
     async def ask(request):
         result = RESULTS.decode(await remote.servers[AT_HOME](msgspec.msgpack.encode(request), 5))
@@ -66,7 +66,7 @@ def test_a_home_of_one_node_refuses_an_attempt_that_was_meant_for_its_earlier_pr
         node="n", holds_all_keys=True, leadership=leadership, partitions=1, partition_bits=0, shares=dict,
         living_neighbours=list,
     )  # fmt: skip
-    server = HomeServer(None, coordination, remote, None, Logs(), None, None, lambda *_: False)
+    server = HomeServer(None, coordination, remote, None, Logs(), None, None, lambda *_: False, None)
     run = Run("n", 7, "away", Level.LOCAL_QUORUM, Origin(), b"command", Frontier(), None, [], writer)
 
     async def main():
