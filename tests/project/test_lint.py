@@ -48,6 +48,11 @@ def test_ruff_check() -> None:
     run("ruff", "check", ".")
 
 
+def test_ruff_skips_generated_files_without_git() -> None:
+    # An sdist, and the copies that `.ci/soak` builds, are no Git checkouts.
+    run("ruff", "check", "--no-respect-gitignore", "server/pyclient")
+
+
 def test_ruff_format() -> None:
     run("ruff", "format", "--check", "--diff", ".")
 
