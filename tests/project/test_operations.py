@@ -39,6 +39,15 @@ def strings_in(node):
     }
 
 
+def client_module(root, methods):
+    """The client that is generated for a type with these methods."""
+    view = f'@accessor("new", "A key.")\nclass New(View):\n    """A type."""\n{indent(methods, "    ")}\n'
+    for name, text in (("engine/api/views.py", ""), ("engine/types/new/view.py", view)):
+        (root / name).parent.mkdir(parents=True)
+        (root / name).write_text(text, encoding="utf-8")
+    return generate(root)[root / "engine/types/new/generated_client.py"]
+
+
 def test_the_generated_files_are_current():
     stale = [path for path, text in generate(ROOT).items() if path.read_text(encoding="utf-8") != text]
     assert not stale, "rebuild"
@@ -123,15 +132,23 @@ def test_the_clients_views_do_not_load_the_store():
         ('@read("A membr")\ndef one(self, member: bytes) -> int: ...', "no parameter membr"),
         ('@read("A ...", args=words)\ndef one(self, member: bytes) -> int: ...', "needs a lambda"),
         ('@read("A", without="a")\ndef one(self, a: int = 0, b: int = 0) -> int: ...', "not its last"),
+        ('@read("A")\ndef one(self) -> str: ...', "needs `reply` to read str"),
+        ('@read("A")\ndef one(self) -> list[bool]: ...', "needs `reply`"),
+        ('@read("A", returns=int | bytes)\ndef one(self) -> int: ...', "needs `reply`"),
     ],
 )
 def test_an_invalid_declaration_stops_the_build(tmp_path, methods, message):
-    view = f'@accessor("new", "A key.")\nclass New(View):\n    """A type."""\n{indent(methods, "    ")}\n'
-    for name, text in (("engine/api/views.py", ""), ("engine/types/new/view.py", view)):
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).write_text(text, encoding="utf-8")
     with pytest.raises(DeclarationError, match=message):
-        generate(tmp_path)
+        client_module(tmp_path, methods)
+
+
+def test_result_types_with_the_same_words_have_their_own_readers(tmp_path):
+    methods = '@read("A")\ndef one(self) -> list[int] | None: ...\n@read("B")\ndef two(self) -> list[int | None]: ...'
+    module = {}
+    exec(client_module(tmp_path, methods), module)
+    view = module["New"](everwrite.Client(), b"k")
+    assert type(view).one.__wrapped__(view).read(None) is None
+    assert type(view).two.__wrapped__(view).read([1, None]) == [1, None]
 
 
 @pytest.mark.parametrize("text", ['ends with "a quote"', 'has """ and \\n', "two\n\nparagraphs"])
