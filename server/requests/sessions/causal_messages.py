@@ -45,7 +45,7 @@ class _Held(NamedTuple):
 
 
 class CausalMessages:
-    """`is_enabled()`: whether all nodes know frontiers. `is_resyncing(region)`: whether its keys are arriving."""
+    """Sends this node's messages with a frontier, and holds those of other regions until their writes arrive."""
 
     def __init__(
         self,
@@ -53,8 +53,8 @@ class CausalMessages:
         region: str,
         pubsub: PubSub,
         logs: RegionLogs,
-        is_enabled: Callable[[], bool],
-        is_resyncing: Callable[[str], object],
+        is_enabled: Callable[[], bool],  # whether all nodes know frontiers
+        is_resyncing: Callable[[str], object],  # whether a region's keys are arriving
     ) -> None:
         self._store, self._region, self._pubsub, self._logs = store, region, pubsub, logs
         self._is_enabled, self._is_resyncing = is_enabled, is_resyncing

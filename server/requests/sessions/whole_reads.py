@@ -42,7 +42,7 @@ WAITED_SECONDS_MIN: Final = 1.0
 
 
 class WholeReads:
-    """`partial_copies()`: the regions of which a node of this one reports a partial copy; see `PartialCopies`."""
+    """Makes commands wait for whole transactions while this region has a partial copy; see `PartialCopies`."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class WholeReads:
         questions: Questions,
         arrivals: Arrivals,
         sessions: Sessions,
-        partial_copies: Callable[[], Collection[str]],
+        partial_copies: Callable[[], Collection[str]],  # the regions of which a local node reports a partial copy
     ) -> None:
         self._store, self._frontend = store, frontend
         self._settlers = questions.settlers  # empty unless keys may be ahead

@@ -15,7 +15,7 @@ __all__ = ["Causality"]
 
 
 class Causality:
-    """`partial_copies()`: the regions of which a node of this one reports a partial copy."""
+    """The subsystem that connects `WholeReads` and `CausalMessages` to replication."""
 
     def __init__(
         self,
@@ -24,7 +24,7 @@ class Causality:
         messaging: Messaging,
         routing: Routing,
         sessions: Sessions,
-        partial_copies: Callable[[], Collection[str]],
+        partial_copies: Callable[[], Collection[str]],  # the regions of which a local node reports a partial copy
     ) -> None:
         store, questions, pubsub = core.store, messaging.outbound.questions, messaging.pubsub
         self.whole_reads = WholeReads(store, redis.frontend, questions, messaging.arrivals, sessions, partial_copies)
