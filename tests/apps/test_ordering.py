@@ -181,7 +181,9 @@ def pause_and_check(libraries, folder, lost_at=0):
 @pytest.mark.parametrize(
     "names", [f"celery bullmq {LOCKS}", "rq dramatiq sidekiq", "taskiq faststream docket cacheops"]
 )
-def test_no_job_is_lost_or_repeated_and_workers_outlive_the_home(tmp_path, names, sizes):
+def test_no_job_is_lost_or_repeated_and_workers_outlive_the_home(tmp_path, monkeypatch, names, sizes):
+    # On a saturated host, the imports of a restarting node with a higher priority would starve the serving ones.
+    monkeypatch.setattr("tests.combination.cluster.STARTING_NICENESS", 0)
     with deployed(tmp_path, sizes) as cluster, ExitStack() as stack:
         leaders = [cluster.leader(region) for region in cluster.regions if len(cluster.up(region)) > 1]
         # A leader's own clients lose their replies with it, as they do with one Redis.
