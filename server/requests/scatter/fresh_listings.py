@@ -257,10 +257,6 @@ class FreshListings:
             await trio.sleep(POLL_SECONDS)
         return True
 
-    def is_deferred(self, seconds: float, began: float) -> bool:
-        """Whether a busy node defers the timeout of a listing that `began` at this trio time with so many `seconds`."""
-        return self._remote.watchdog.defers_request(seconds, trio.current_time() - began)
-
     async def _acknowledged(self) -> Mapping[int, int] | None:
         """Positions that cover all acknowledged writes; None if they cannot be learned now."""
         shown = self._leases.shown

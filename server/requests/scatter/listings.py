@@ -125,7 +125,7 @@ class Listings:
                 caught_up = not starts or await self._fresh.catch_up()
             if not waiting.cancelled_caught and caught_up:
                 reply = await self._fresh.list_here(text, client.protocol, seconds, flags)
-            if not self._fresh.is_deferred(seconds, began):
+            if not self._remote.watchdog.defers_request(seconds, trio.current_time() - began):
                 break
         if waiting.cancelled_caught:
             return NO_LEADER

@@ -44,7 +44,7 @@ class Sessions:
         retired: Callable[[], Mapping[int, int]] = dict,
     ) -> None:
         self._retired = retired
-        self._store, self._arrivals, self.fetches, self._rings, self._ahead = store, arrivals, fetches, rings, ahead
+        self._store, self._arrivals, self.fetches, self.rings, self._ahead = store, arrivals, fetches, rings, ahead
 
     async def reach(self, positions: Mapping[int, int], keys: Sequence[bytes], deadline: float) -> None:
         """Wait until this node has applied the positions or, if there are `keys`, has fetched these up to there.
@@ -79,7 +79,7 @@ class Sessions:
 
     def groups_of(self, keys: Sequence[bytes]) -> list[list[bytes]]:
         """Divide keys by the nodes that store them, since a node answers only if it has all keys of a fetch."""
-        sharded = [ring for ring in self._rings().values() if ring.sharded]
+        sharded = [ring for ring in self.rings().values() if ring.sharded]
         partition_of = self._store.placement.partition_of
         groups: dict[object, list[bytes]] = {}
         for key in keys:
@@ -89,7 +89,7 @@ class Sessions:
 
     def seen(self, positions: Mapping[int, int], keys: Iterable[bytes]) -> dict[int, int]:
         """These positions, all that this node's states of some keys include, and what their writers had seen."""
-        keys, applied, rings = list(keys), self._store.applied, self._rings()
+        keys, applied, rings = list(keys), self._store.applied, self.rings()
         followed = {
             origin: timestamp
             for origin, timestamp in seen_by_writers(self._store, keys).items()

@@ -2,7 +2,7 @@
 
 The node is then like one causal session, whose token is how far the other region's transactions go. A command gets its
 keys from a node that has those logs, and then runs here, so that it also sees this region's writes. The commands of a
-tick wait together, as for a quorum read. A listing names no keys, so it needs the logs themselves.
+tick wait together, as for a quorum read. A listing names no keys, so it waits for the logs that can arrive.
 
 Every node polls the other region for that token, so a new leader covers what its predecessor has shown.
 """
@@ -64,6 +64,7 @@ class WholeReads:
         self._resyncing = False  # a resync has brought states since the last poll
         self._polled = False  # the last poll has reached the source of a partial copy
         self._silent_since = math.inf  # the start of the first of the latest polls that no source has answered
+        self._stranded_since: dict[int, float] = {}  # likewise by origin, for polls that found no sender of its log
 
     @property
     def is_supplied(self) -> bool:
@@ -96,14 +97,19 @@ class WholeReads:
 
     async def settle_all(self, seconds: float) -> bool:
         """Whether all keys show whole transactions, after waiting at most so long for the logs."""
-        if self.is_checking() and not self._lacking(self._ahead):
+        if self.is_checking() and not self._awaited():
             await self._poll()
         with trio.move_on_after(seconds):
-            while lacking := self._lacking(self._ahead):
+            while lacking := self._awaited():
                 await self._arrivals.reach_writes(lacking)
             if self._awaits_poll:
                 await trio.sleep_forever()
-        return not (self._lacking(self._ahead) or self._awaits_poll)
+        return not (self._awaited() or self._awaits_poll)
+
+    def _awaited(self) -> dict[int, int]:
+        """The positions that a listing waits for."""
+        since, limit = self._stranded_since, trio.current_time() - SILENT_SECONDS
+        return {origin: at for origin, at in self._lacking(self._ahead).items() if since.get(origin, math.inf) > limit}
 
     @property
     def _awaits_poll(self) -> bool:
@@ -128,8 +134,14 @@ class WholeReads:
                 self._ahead = {origin: at for origin, at in self._ahead.items() if at <= offered.get(origin, 0)}
                 self._resyncing &= not resyncing
             self._ahead, self._shown = merge(self._ahead, wanted), merge(self._shown, wanted)
+            # A node of a sharded region sends no log but its own.
+            sharded = {region for region, ring in self._sessions.rings().items() if ring.sharded or ring.moving()}
+            relayed = merge({}, *(each.applied for region, each in replies if region not in sharded))
+            authored = {origin for _, each in replies for origin in each.last_transactions}
+            stranded = {origin for origin, at in self._ahead.items() if relayed.get(origin, 0) < at} - authored
+            self._stranded_since = {origin: self._stranded_since.get(origin, began) for origin in stranded}
         else:
-            self._silent_since = math.inf
+            self._silent_since, self._stranded_since = math.inf, {}
         self._polled = bool(sources)
         self._tell_frontend()
 
@@ -165,7 +177,7 @@ class WholeReads:
         return {origin: at for origin, at in missing.items() if at > known.get(origin, 0)}
 
     def _tell_frontend(self) -> None:
-        any_ahead = self._awaits_poll or (self.is_supplied and bool(self._lacking(self._ahead)))
+        any_ahead = self._awaits_poll or (self.is_supplied and bool(self._awaited()))
         self._frontend.client_control.set_partial(self.is_checking(), bool(self._lacking(self._shown)), any_ahead)
 
     async def _obtain(self, keys: Sequence[bytes], positions: dict[int, int], until: float) -> dict[int, int] | None:

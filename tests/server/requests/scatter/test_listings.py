@@ -199,8 +199,9 @@ def list_at(fresh, *args, flags=0, limit_seconds=0.0):
         level_of_keys=lambda _: 2, counts_by_scan=bool, has_cursor=bool,
     )  # fmt: skip
     listings = Listings(
-        frontend, fresh._coordination, None, fresh, cursors=None, counts=None, scope=lambda _: None, timeout_seconds=2.0
-    )
+        frontend, fresh._coordination, fresh._remote, fresh,
+        cursors=None, counts=None, scope=lambda _: None, timeout_seconds=2.0,
+    )  # fmt: skip
     listings._count = listings._scan = AsyncMock(return_value="at the leader")
     client = SimpleNamespace(
         id=1, protocol=2, database=0, level=0, closed=False, flags=flags,

@@ -1,6 +1,6 @@
 """Commands see whole transactions of a region whose keys arrive ahead of its log."""
 
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -18,7 +18,7 @@ from everwrite.server.requests.sessions.whole_reads import POLL_SECONDS, REVIEW_
 from tests.support.doubles.leased import Leased
 from tests.support.doubles.leveled import Leveled, silent
 from tests.support.serving import request, ticking
-from tests.support.stores import open_store
+from tests.support.stores import open_store, send_changes
 
 
 def fetches_of(store, ask=None):
@@ -132,6 +132,22 @@ async def test_one_unanswered_poll_does_not_end_the_wait_of_a_listing(autojump_c
         node.answers = False
         assert not await node.reads.settle_all(3 * POLL_SECONDS)
         assert node.reads.is_supplied
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("sharded", "is_author"), [(True, True), (True, False), (False, False)])
+async def test_a_listing_waits_only_for_a_log_that_some_node_can_send(autojump_clock, sharded, is_author):
+    async with resync() as node, AsyncExitStack() as stack:
+        ring = SimpleNamespace(sharded=sharded, moving=bool, bits=4, read_set=lambda _: ("n",))
+        node.reads._sessions.rings = lambda: {"far": ring}
+        if not is_author:
+            send_changes(node.there, neighbour := stack.enter_context(open_store(3)))
+            _, node._serve = fetches_of(neighbour)
+        assert not await node.reads.settle_all(3 * POLL_SECONDS)
+        await trio.sleep(REVIEW_SECONDS)
+        waits = is_author or not sharded
+        assert (await node.reads.settle_all(0), node.mode[2]) == (not waits, waits)
+        assert await node.get(b"b") == b"new"
 
 
 @pytest.mark.trio
