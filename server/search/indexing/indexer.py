@@ -26,6 +26,7 @@ QUEUE_BYTES_MAX: Final = 64 << 20
 _QUEUED_KEY_BYTES: Final = 100
 _SMALL_QUEUE_KEYS: Final = 256
 _UNMEASURED_BYTES_MAX: Final = 256 << 10
+_LONGER_QUEUE_TURNS: Final = 8
 
 
 class Queue:
@@ -60,8 +61,7 @@ class Indexer:
         self.source, self.index = source, Index(source.definition)
         self.queues = Queue(), Queue()
         self.missing_fields: frozenset[bytes] = frozenset()
-        self.updates = self._measured_at = 0
-        self._scans_next = False
+        self.updates = self._measured_at = self._turn = 0
         self._reading: bytes | None = None
         self._task: Steps[None] | None = None
         self._restored: Index | None = None
@@ -155,11 +155,11 @@ class Indexer:
         """
         if (task := self._task) is None:
             local, remote = self.queues
-            # The shorter queue goes first, so that the bulk writes of one side do not slow down the other.
-            is_local = not remote.order or 0 < len(local.order) < len(remote.order)
-            queue = only or (local if is_local else remote)
-            self._scans_next = not self._scans_next
-            if self.is_scanning and only is None and (not queue.order or self._scans_next):
+            shorter, longer = (local, remote) if len(local.order) < len(remote.order) else (remote, local)
+            self._turn += 1
+            # Bulk writes of one side must not slow down the other, but replication waits for the remote queue.
+            queue = only or (shorter if shorter.order and self._turn % _LONGER_QUEUE_TURNS else longer)
+            if self.is_scanning and only is None and (not queue.order or self._turn % 2):
                 task = self._scan()
             elif not queue.order:
                 return False

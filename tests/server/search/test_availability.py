@@ -52,7 +52,7 @@ def test_a_query_misses_no_document_of_a_backlog(searcher, remote, monkeypatch, 
 
 
 @pytest.mark.parametrize("send", [send_changes, send_states])
-def test_the_shorter_queue_is_indexed_first(searcher, remote, send):
+def test_the_shorter_queue_is_indexed_first_and_starves_no_other(searcher, remote, send):
     def queued_after(steps):
         while searcher.indexes.read_changes():
             pass
@@ -62,10 +62,18 @@ def test_the_shorter_queue_is_indexed_first(searcher, remote, send):
 
     fill(remote, 20)
     send(remote.store, searcher.store)
-    fill(searcher, 5, "own")
-    assert queued_after(5) == [0, 20]
+    fill(searcher, 7, "own")
+    assert queued_after(8) == [0, 19]
     fill(searcher, 50, "bulk")
-    assert queued_after(20) == [50, 0]
+    assert queued_after(16) == [48, 5]
+    assert queued_after(53) == [0, 0]
+
+    # Replication waits for the remote queue, so that has to shrink while the local one never becomes empty.
+    fill(remote, 20, "later")
+    send(remote.store, searcher.store)
+    for number in range(5):
+        fill(searcher, 8, f"steady{number}:")
+        assert queued_after(8) == [number + 1, 19 - number]
 
 
 @pytest.mark.parametrize("send", [send_changes, send_states])
