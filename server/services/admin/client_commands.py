@@ -116,75 +116,73 @@ class ClientCommands:
     def _line(self, client: Client) -> str:
         return " ".join(f"{name}={value}" for name, value in self._fields(client).items()) + "\n"
 
-    def _chosen(self, filters: Filters) -> list[Client]:
+    def _chosen(self, caller: int, words: list[bytes]) -> list[Client]:
         clients = sorted(self._host.frontend.clients(), key=lambda each: each.id)
-        if not filters:
+        if not words:
             return clients
+        filters = Filters(words, caller, self._host.access.directory.users)
         # A line shows only the beginning of a user's name.
         return [each for each in clients if filters.accept(self._fields(each) | {"user": each.user or DEFAULT})]
 
     def _run_everywhere(self, client: Client, args: list[bytes]) -> object:
-        own, inspector = self._run_here(client, args), self._inspector
+        own, inspector = self._run_here(client.id, args), self._inspector
         # To cluster and Sentinel clients each node is a server of its own.
         if inspector is None or not inspector.connected() or client.clustered or client.sentinel:
-            return _reply_from(args, [own])
+            return _reply_from(client, args, [own])
 
         async def ask_others() -> object:
-            answers = await inspector.poll("clients", lambda _node: tuple(args), type(own), relayed=True)
-            return _reply_from(args, [own, *(answers[node] for node in sorted(answers))])
+            answers = await inspector.poll("clients", lambda _node: None, type(own), *args, relayed=True)
+            return _reply_from(client, args, [own, *(answers[node] for node in sorted(answers))])
 
         return self._host.access.later(client, ask_others)
 
-    def _serve(self, *args: bytes) -> str | int | None:
+    def _serve(self, *args: bytes) -> str | list[int] | None:
         try:
-            return self._run_here(None, [*args])
+            return self._run_here(0, [*args])
         except CommandError:
             return None  # the command names a user that has not arrived here
 
-    def _run_here(self, caller: Client | None, args: list[bytes]) -> str | int:
-        """The lines of this node's connections, or how many were closed or unblocked."""
+    def _run_here(self, caller: int, args: list[bytes]) -> str | list[int]:
+        """The lines of this node's connections, or the ids of those that were killed or unblocked."""
         if (action := word(args[1])) == "unblock":
             return self._unblock(args)
         return self._list(caller, args) if action == "list" else self._kill(caller, args)
 
-    def _filters(self, caller: Client | None, words: list[bytes]) -> Filters:
-        return Filters(words, caller.id if caller else 0, self._host.access.directory.users)
-
-    def _list(self, caller: Client | None, args: list[bytes]) -> str:
+    def _list(self, caller: int, args: list[bytes]) -> str:
         words = args[2:]
         if words[1:] and word(words[0]) == "id" and not any(map(is_filter, words[1:])):
             # Redis's form, which has its own error and takes any number.
             ids = {integer(each, "ERR Invalid client ID") for each in words[1:]}
-            chosen = [each for each in self._chosen(self._filters(caller, [])) if each.id in ids]
+            chosen = [each for each in self._chosen(caller, []) if each.id in ids]
         else:
-            chosen = self._chosen(self._filters(caller, words))
+            chosen = self._chosen(caller, words)
         return "".join(map(self._line, chosen))
 
-    def _kill(self, caller: Client | None, args: list[bytes]) -> int:
+    def _kill(self, caller: int, args: list[bytes]) -> list[int]:
         words = [b"addr", args[2]] if len(args) == 3 else [b"skipme", b"yes", *args[2:]]
-        chosen = self._chosen(self._filters(caller, words))
-        for each in chosen:
-            if caller and each.id == caller.id:
-                caller.close_after_reply()
-            else:
-                self._host.frontend.close_client(each.id)
-        return len(chosen)
+        ids = [each.id for each in self._chosen(caller, words)]
+        for each in {*ids} - {caller}:
+            self._host.frontend.close_client(each)
+        return ids
 
-    def _unblock(self, args: list[bytes]) -> int:
+    def _unblock(self, args: list[bytes]) -> list[int]:
         if len(args) > 4:
             raise CommandError("ERR unknown subcommand or wrong number of arguments for 'unblock'. Try CLIENT HELP.")
         reason = word(args[3]) if len(args) == 4 else "timeout"
         if reason not in ("timeout", "error"):
             raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-        return int(self._host.frontend.client_control.unblock(max(integer(args[2]), 0), error=reason == "error"))
+        target = max(integer(args[2]), 0)
+        return [target] if self._host.frontend.client_control.unblock(target, error=reason == "error") else []
 
 
-def _reply_from(args: list[bytes], answers: list[Any]) -> object:
+def _reply_from(client: Client, args: list[bytes], answers: list[Any]) -> object:
     if (action := word(args[1])) == "list":
         return Verbatim("".join(answers))
+    if action == "kill" and client.id in answers[0]:
+        client.close_after_reply()  # only now, since it would not wait for a reply that is still owed
     if action == "kill" and len(args) == 3:
         return OK if any(answers) else Error("ERR No such client")
-    return sum(answers)
+    return sum(map(len, answers))
 
 
 def _set_name(client: Client, args: list[bytes]) -> object:

@@ -43,9 +43,6 @@ class Filters:
             self._tests[name] = self._test(name.removeprefix("not-"), values)
             at += 1 + len(values)
 
-    def __bool__(self) -> bool:
-        return bool(self._tests)
-
     def accept(self, fields: Mapping[str, Any]) -> bool:
         """Whether a client with these fields in CLIENT LIST passes all filters."""
         return all(test(fields) != name.startswith("not-") for name, test in self._tests.items())

@@ -76,8 +76,6 @@ EVENTS_MAX: Final = 20
 UNREACHABLE: Final = "no node has a connection to it"
 SILENT: Final = "it does not answer in time"
 
-_Argument = int | tuple[bytes, ...] | None
-
 
 class InspectedNode(Protocol):
     """The parts of a node that the inspector reads."""
@@ -281,9 +279,9 @@ class Inspector:
         return found, sorted(nodes - found.keys())
 
     async def poll[T](
-        self, topic: str, argument_for: Callable[[str], _Argument], kind: type[T], *, relayed: bool
+        self, topic: str, argument_for: Callable[[str], int | None], kind: type[T], *words: bytes, relayed: bool
     ) -> dict[str, T]:
-        """The other nodes' answers about a topic.
+        """The other nodes' answers about a topic, which takes either a number for each node or `words`.
 
         Unless `relayed`, only connected nodes are asked, which needs no search for routes.
         """
@@ -291,20 +289,19 @@ class Inspector:
         if relayed:
             await self._refresh(ROUTES_SECONDS)
             routes = {name: route for name, route in self._routes.items() if route}
-        return await self._ask_topic(routes | {name: (name,) for name in self.connected()}, topic, kind, argument_for)
+        routes |= {name: (name,) for name in self.connected()}
+        return await self._ask_topic(routes, topic, kind, argument_for, words)
 
     async def _ask_topic[T](
         self,
         routes: Mapping[str, Sequence[str]],
         topic: str,
         kind: type[T],
-        argument_for: Callable[[str], _Argument] = lambda _node: None,
+        argument_for: Callable[[str], int | None] = lambda _node: None,
+        words: tuple[bytes, ...] = (),
     ) -> dict[str, T]:
         async def ask(name: str, _seconds: float) -> T | Outcome:
-            given = argument_for(name)
-            query = (
-                _Query(topic=topic, words=given) if isinstance(given, tuple) else _Query(topic=topic, argument=given)
-            )
+            query = _Query(topic=topic, argument=argument_for(name), words=words)
             answer = await self._send(routes[name], query, CALL_SECONDS)
             if isinstance(answer, Outcome):
                 return answer

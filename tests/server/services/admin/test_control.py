@@ -6,10 +6,12 @@ import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 import redis
+import trio
 
 from everwrite.client.addresses import Address
 from everwrite.client.news import Leader, LeaderMap, Levels, read_news
@@ -112,6 +114,17 @@ def test_clients_are_listed_and_killed(host: Serving, peer: Peer) -> None:
         assert peer.ask("CLIENT", "KILL", "ID", 2) == b":0\r\n"
         assert peer.ask("CLIENT", "KILL", address) == b"-ERR No such client\r\n"
     assert peer.ask("CLIENT", "KILL", "ID", 1, "SKIPME", "no") == b":1\r\n"
+    assert peer.ended()
+
+
+def test_a_client_that_kills_itself_gets_the_reply_after_other_nodes_have_answered(host: Serving, peer: Peer) -> None:
+    async def poll(*_: object, relayed: bool) -> dict[str, list[int]]:
+        await trio.sleep(0.02)
+        return {"far/n": [7]}
+
+    inspector = SimpleNamespace(topics={}, connected=lambda: ["far/n"], poll=poll)
+    host.call(host.control.clients.span_cluster, inspector)
+    assert peer.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "no") == b":2\r\n"
     assert peer.ended()
 
 
