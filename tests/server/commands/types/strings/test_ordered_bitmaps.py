@@ -81,6 +81,25 @@ def test_an_increment_of_its_bits_does_not_make_it_win(three, plain):
     assert plain != "ping" or [region("expiretime", "k") for region in three] == [FAR] * 3
 
 
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_it_loses_against_a_plain_write_that_was_folded_before_it_arrived(three, is_first, order):
+    home, west, south = three
+    if not is_first:
+        overwrite(home, "set")
+    home("set", "k", "1")
+    converge(three)
+    west.run("set k 100 / setbit k 6 1 / incr k")
+    overwrite(home, "set", west)
+    expected = west("get", "k")
+    for sender in order:
+        stream_changes(three[sender].store, south.store)
+    stream_changes(home.store, west.store)
+    stream_changes(west.store, home.store)
+    assert [region("get", "k") for region in three] == [expected] * 3
+    assert_all_show(three, expected)
+
+
 def test_it_is_folded_once_it_is_stable(three):
     home, west, _ = three
     overwrite(home, "set", west)
