@@ -4,12 +4,13 @@ from collections.abc import Collection
 
 from everwrite.bindings import access
 from everwrite.crdt.stability import INCARNATION_BITS, report_name
-from everwrite.crdt.ttl.expiry_bound import decode_clock_report, expiry_bound
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
 from everwrite.replica.store import Store
 
 __all__ = ["expired_since", "reap_if_alone", "reap_stable", "repair_all", "tend"]
 
 _PORTION = 1000
+_ONLY_HIDE = ExpiryBound(0, {})  # the lifetimes that end beside longer ones
 
 
 def tend(store: Store) -> bool:
@@ -18,7 +19,7 @@ def tend(store: Store) -> bool:
         return False
     if store.repair_expiry(_PORTION) >= _PORTION:
         return True
-    return _is_alone(store) and store.reap_expired(_PORTION) >= _PORTION
+    return store.reap_expired(_PORTION, bound=None if _is_alone(store) else _ONLY_HIDE) >= _PORTION
 
 
 def repair_all(store: Store) -> bool:

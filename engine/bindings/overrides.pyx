@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport (
     head_deadline, head_decode, head_encode, head_row,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.crdt.ttl.lifetimes cimport remove_ttl_entries, reveal_string
+from everwrite.crdt.ttl.lifetimes cimport resolve_lifetime, reveal_string
 from everwrite.keys.delete_wins cimport has_yielding_rows, stamps_writes
 from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
 from everwrite.keys.generic cimport op_expire_at
@@ -97,7 +97,6 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
             names, _ = read_element_page(keys, None, SIZE_MAX, wanted, &page)
         if writers:
             _row_in(&keys.head, keys.own_origin).basis = keys.clock.last
-        keys.head.lifetime.basis = keys.clock.last  # or a late SET or delete would outdate this TTL
         store._check(delta_begin(keys) or put_expiry(&keys.delta, page.expiry_ms))
         for each in names:
             store._check(keys.load_element(kind, bytes_slice(each)))
@@ -190,8 +189,6 @@ cdef int _write_empty_state(Keyspace keys, Slice name, dict positions, Dot delet
     keys.errors.check(min(keys.begin(name), 0) or delta_begin(keys))
     head_clear(&keys.theirs)
     keys.theirs.deleted = deleted
-    # A former owner keeps the birth of its late value, so later TTLs must have seen that.
-    keys.theirs.record.born = max(positions.values()) if keys.writes_lifetimes else 0
     # An earlier override may itself be a late write, which some replicas have skipped.
     for held in keys.head.rows[: keys.head.size]:
         if held.floor and not (held.counter or held.floor_total):
@@ -235,6 +232,7 @@ cdef bytes _restricted(Keyspace keys, const Change* state, positions):
     cdef Element* element = &keys.their_element
     cdef Part part
     cdef Vector kept
+    cdef Dot dot
     vector_init(&kept)
     try:
         vector_load(&kept, positions)
@@ -244,10 +242,12 @@ cdef bytes _restricted(Keyspace keys, const Change* state, positions):
         if not vector_covers(&kept, head.dot.origin, head.dot.timestamp):
             head.has_register, head.tombstone, head.value.size = False, False, 0
         head.has_expiry &= vector_covers(&kept, head.expiry_dot.origin, head.expiry_dot.timestamp)
-        for i in reversed(range(<int>head.record.count)):
-            if not vector_covers(&kept, head.record.entries[i].dot.origin, head.record.entries[i].dot.timestamp):
-                remove_ttl_entries(head, head.record.entries[i].dot)
-        head.replacement.dot.timestamp = head.deleted.timestamp = head.record.born = 0
+        for i in range(head.record.count):
+            dot = head.record.entries[i].dot
+            head.record.entries[i].is_replaced = not vector_covers(&kept, dot.origin, dot.timestamp)
+        resolve_lifetime(head)
+        reveal_string(head)
+        head.replacement.dot.timestamp = head.deleted.timestamp = 0
         _reset_uncovered(head.rows, head.size, &kept)
         keys.delta.size = 0
         check(put_bytes(&keys.delta, state.body.data, state.body.size - state.parts.size))

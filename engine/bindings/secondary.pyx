@@ -18,7 +18,7 @@ from everwrite.replica.options import number_of, path_of
 
 
 cdef class _SecondaryErrors(ErrorState):
-    """`failure` is the exception of the last refresh."""
+    """The error state of a secondary store. `failure` is the exception of its last refresh."""
 
     cdef int _check_snapshot(self, int status) except? -1:
         if self.closed:

@@ -7,7 +7,7 @@ that tells what it builds on; a *full state* carries the key whole, and builds o
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Element, Head, Row, TtlEntry
+from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Element, Head, Row
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_slice, get_u8, get_u64, get_varint, load_u64, reader_left, reader_of, slice_of,
 )
@@ -72,8 +72,8 @@ cdef struct Part:
     # Register, edit: the write that this one replaces; replacement: the newest that its writer had seen; deadline over:
     # which one; expiry with TTL_EVICTED: the TTL that it cuts short.
     Dot over
-    uint64_t after             # of a lifetime: the birth that it records
-    Slice value                # of an edit: its patches; of a lifetime: its entry
+    uint64_t after             # of a lifetime: how long before the change its writer has no entries
+    Slice value                # of an edit: its patches; of a lifetime: its entries
     int64_t total
     uint64_t fraction          # of the total, as in a Row
     int64_t deadline
@@ -176,10 +176,6 @@ cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil
 cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound) noexcept nogil
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil
 cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil
-# Up to the `count` dots that follow. It replaces all entries up to `stable`, if that is above 1.
-cdef int put_lifetime_part(
-    Buffer* into, int actions, uint64_t born, const TtlEntry* entry, uint64_t stable, size_t count
-) noexcept nogil
 cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil   # of the live rows; nothing when none
 cdef int put_dot(Buffer* into, Dot dot) noexcept nogil
 # The record that precedes a floor with a fraction; nothing for 0.
@@ -187,4 +183,4 @@ cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) no
 cdef int put_floor_list(Buffer* into, const Row* rows, size_t size) noexcept nogil
 # The part that resets the live increments of an element.
 cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* element) noexcept nogil
-cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background, uint64_t upto=*) noexcept nogil
+cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil

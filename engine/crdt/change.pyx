@@ -1,17 +1,17 @@
 """Codec of changes. The format's page is docs/internals/formats/change.md."""
 
-from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint16_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_HIDDEN, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head,
-    Row, TtlEntry, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode,
+    Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode,
     head_find, head_free, head_init, is_element_kind, row_live,
 )
-from everwrite.crdt.ttl.lifetimes cimport ADDS_ENTRY, ENTRY_BYTES_MAX, LIFETIME_ACTIONS, get_ttl_entry, store_ttl_entry
+from everwrite.crdt.ttl.entries cimport LIFETIME_ACTIONS, lifetime_part_fits
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_reserve, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64,
+    Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64,
     put_slice, put_u8, put_u16, put_u64, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
 )
 from everwrite.util.fixed_point cimport FIXED_ONE, get_fraction
@@ -225,23 +225,13 @@ cdef int _check_delta(Reader* parts, Dot dot) noexcept nogil:
             return status
         if part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
             return Status.ERR_DECODE
-        if part.tag == PartTag.PART_LIFETIME and not _lifetime_fits(&part, dot):
+        if part.tag == PartTag.PART_LIFETIME and not lifetime_part_fits(&part, dot):
             return Status.ERR_DECODE
         if part.tag == PartTag.PART_ELEMENT and part.kind == KIND_HIDDEN:
             return Status.ERR_DECODE
         if part.tag == PartTag.PART_EDIT and not (first and _patches_fit(reader_of(part.value))):
             return Status.ERR_DECODE
         first = False
-
-
-cdef bint _lifetime_fits(const Part* part, Dot dot) noexcept nogil:
-    cdef Reader r = reader_of(part.value)
-    cdef TtlEntry entry
-    if part.flags & ADDS_ENTRY:
-        get_ttl_entry(&r, &entry, dot)
-    if reader_left(&r) and not 0 < get_varint(&r) < dot.timestamp:
-        return False
-    return not r.failed and reader_left(&r) == 0
 
 
 cdef bint _patches_fit(Reader r) noexcept nogil:
@@ -349,22 +339,6 @@ cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil:
     return put_u8(into, PartTag.PART_DEADLINE_OVER) | put_dot(into, over)
 
 
-cdef int put_lifetime_part(
-    Buffer* into, int actions, uint64_t born, const TtlEntry* entry, uint64_t stable, size_t count
-) noexcept nogil:
-    if buffer_reserve(into, 2 * ENTRY_BYTES_MAX) < 0:
-        return Status.ERR_MEMORY
-    cdef uint8_t* at = into.data + into.size
-    at[0], at[1] = PartTag.PART_LIFETIME, <uint8_t>actions
-    cdef uint8_t* length = at + 2 + store_varint(at + 2, born)
-    at = store_ttl_entry(length + 1, entry) if actions & ADDS_ENTRY else length + 1
-    if 1 < stable < entry.dot.timestamp:
-        at += store_varint(at, entry.dot.timestamp - stable)
-    length[0] = <uint8_t>(at - length - 1)
-    into.size = at + store_varint(at, count) - into.data
-    return Status.OK
-
-
 cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) noexcept nogil:
     if fraction == 0:
         return 0
@@ -408,10 +382,8 @@ cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* el
     )
 
 
-cdef int put_clear(
-    Buffer* into, int mask, const Head* head, const Vector* background, uint64_t upto=UINT64_MAX
-) noexcept nogil:
-    """Remove, of the kinds in `mask`, every element write up to a timestamp that the key's context covers."""
+cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil:
+    """Remove, of the kinds in `mask`, every element write that the key's context covers."""
     cdef ContextWalk walk
     cdef Dot dot
     cdef size_t count = 0
@@ -426,7 +398,7 @@ cdef int put_clear(
     failed |= put_varint(into, count)
     walk = context_walk(head, background)
     while context_next(&walk, &dot):
-        failed |= put_dot(into, Dot(dot.origin, min(dot.timestamp, upto)))
+        failed |= put_dot(into, dot)
     return failed
 
 

@@ -19,7 +19,8 @@ from everwrite.crdt.state cimport (
     head_free, head_hides_writes, head_init, put_entry_key, register_deadline, row_live,
 )
 from everwrite.crdt.ttl.field_ends cimport FIELD_CUT_ORIGIN, field_run_origin
-from everwrite.crdt.ttl.lifetimes cimport collect_lifetime, find_ttl_entry
+from everwrite.crdt.ttl.entries cimport has_ttl_entry_of
+from everwrite.crdt.ttl.lifetimes cimport collect_lifetime
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport Collected, CompactionFilter
 from everwrite.storage.merge_iterator cimport (
@@ -60,7 +61,7 @@ cdef bint _is_redundant(const Head* head, const Row* row, const Vector* horizon)
         or not vector_covers(horizon, row.origin, max(row.context, row.seen))
         or (head.has_register and row.origin == head.dot.origin)
         or (head.has_expiry and row.origin == head.expiry_dot.origin)
-        or find_ttl_entry(head, row.origin) != NULL
+        or has_ttl_entry_of(head, row.origin)
         or (head.replacement.dot.timestamp and row.origin == head.replacement.dot.origin)
     )
 
@@ -237,7 +238,7 @@ cdef class Collector(CompactionFilter):
         # What a collection would drop decides these keys' TTL, and which of their writes are hidden.
         if self.head.has_missed_ttl or head_hides_writes(&self.head):
             return Collected.KEPT
-        if self._is_settled() and not (self.head.lifetime.is_late and self.head.lifetime.deadline):
+        if self._is_settled():
             changed = self.head.has_record and collect_lifetime(&self.head)
             changed |= self._drop_totals(self.head.rows, self.head.size) != 0
             # A condition that fails for a live register holds once that is removed.

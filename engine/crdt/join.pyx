@@ -10,7 +10,7 @@ from everwrite.crdt.state cimport (
     Collection, Element, Head, Replacement, Row, TtlWrite, earlier_total, element_add_dot, head_collection,
     head_is_fold, rows_find, rows_insert, rows_insert_at,
 )
-from everwrite.crdt.ttl.lifetimes cimport join_lifetime
+from everwrite.crdt.ttl.entries cimport join_lifetime
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 

@@ -9,7 +9,7 @@ from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.state cimport Head, head_ttl_dot, row_live
+from everwrite.crdt.state cimport ROLE_TICK, Head, row_live
 from everwrite.crdt.ttl.lifetimes cimport newest_added
 from everwrite.util.coding cimport Slice
 from everwrite.util.hashing cimport hash64
@@ -30,7 +30,9 @@ cdef uint64_t newest_client_update(const Head* head) noexcept nogil:
         has_own_updates |= TRAITS[head.collections[j].kind].ttls
     if head.has_register and not is_folded:
         newest = max(newest, head.dot.timestamp)
-    newest = max(newest, head_ttl_dot(head).timestamp)
+    newest = max(newest, head.expiry_dot.timestamp if head.has_expiry else 0)
+    for i in range(head.record.count):
+        newest = max(newest, head.record.entries[i].dot.timestamp if head.record.entries[i].role < ROLE_TICK else 0)
     for i in range(0 if has_own_updates else head.size):
         newest = max(newest, head.rows[i].context)
     return newest
@@ -47,7 +49,7 @@ cdef bint _has_several_stores(const Vector* vector) noexcept nogil:
 cdef bint has_ended_by_expiry(const Head* head, uint64_t newest, const Vector* known) noexcept nogil:
     cdef size_t i
     for i in range(head.record.count):
-        if head.record.entries[i].is_removal and head.record.entries[i].dot.timestamp >= newest:
+        if head.record.entries[i].role == ROLE_TICK and head.record.entries[i].dot.timestamp >= newest:
             return True
     # The rest is about a TTL that was written as a register, which a delete repeats or replaces.
     if head.has_register and head.tombstone and head.dot.timestamp == newest:

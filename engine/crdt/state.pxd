@@ -106,7 +106,7 @@ cdef struct Row:
     uint64_t fraction
     uint64_t floor_fraction
     uint64_t basis          # of the origin's newest update; 0: that was not stamped. See keys/delete_wins.pxd.
-    bint is_hidden          # its increments lie before the cut of the key, or of the field (derived)
+    bint is_hidden          # its increments have ended with their lifetime, or with the field (derived)
 
 
 cdef inline void reset_row(Row* row) noexcept nogil:
@@ -161,48 +161,53 @@ cdef struct TtlWrite:
     int condition           # a WriteCondition, or 0
 
 
+cdef enum EntryRole:
+    ROLE_TTL = 0
+    ROLE_EVICTION = 1       # a TTL that also ends late writes
+    ROLE_SUMMARY = 2        # stands in for the dropped TTLs of one creator's lifetimes, up to `life`
+    ROLE_TICK = 3           # only tells that its time has come
+    # The runs, which assign the writes from `since` on to `life`:
+    ROLE_RUN = 4            # its store's, up to its dot
+    ROLE_OPEN_RUN = 5       # all of a store that knew no other
+    ROLE_SEALED_RUN = 6     # its store's, up to `upto`, of several ended lifetimes
+    ROLE_CLAIM = 7          # those without a run of their own store, up to `upto`
+
+
 cdef struct TtlEntry:
-    # One write of a key's TTL; see ttl/lifetimes.pxd. Times are Unix ms, and the unsigned fields are timestamps.
+    # An entry of a lifetime record; see ttl/lifetimes.pxd. Times are Unix ms, and the unsigned fields are timestamps.
     Dot dot
-    int64_t until           # INT64_MAX: PERSIST. 0: it sets no TTL.
-    uint64_t since          # from when on its writer knew the key to be alive
-    uint64_t cut            # the writes before this had expired there
-    uint64_t basis          # its writer had seen the births of values up to this; after a later one it is stale
-    int64_t spare           # the longer deadline that it has replaced, or 0; of a run: the deadline that it saw
-    # A run belongs to a write to a key whose creation or TTL other replicas may lack, and `since` dates that. If it has
-    # a `cut`, its origin's writes from then on have joined the creation at `basis`.
-    bint is_run
-    # Of a run: its origin's newest write in a run that is no increment, or 0. Of a creation: its newest element write.
-    uint64_t written
-    bint is_creation        # of the key, which has no TTL unless another entry replaces this one
-    bint is_emptied         # of a creation: a removal of all content has seen its origin's updates up to `written`
-    bint is_first           # of a TTL: the key's creator may miss it, and go on incrementing the string
-    bint is_evicted
-    bint is_removal         # of the expired key
-    bint follows_writes     # its writer had unstable writes of the key, which may survive a concurrent delete
+    Dot life                # the name of a lifetime
+    int64_t until           # INT64_MAX: PERSIST. Of a run: the deadline that its writer saw; 0 if one may yet follow
+    uint64_t since          # of a TTL: the earlier writes had ended at its writer
+    uint64_t upto           # of a ROLE_RUN without `until`: its newest write that is no increment
+    int role
+    uint32_t slot           # its number in its change
+    int64_t deadline        # of a run's last write (derived)
+    uint64_t cut            # a run's writes before this are hidden (derived)
+    bint has_content        # a run may have writes (derived)
+    bint is_replaced        # within a merge or an edit
 
 
 cdef struct LifetimeRecord:
-    # Invariant: an origin has at most one run and one other entry. They are sorted by `since`, then by dot.
+    # Invariant: the entries are sorted by origin, timestamp and slot.
     TtlEntry* entries
     size_t count
     size_t capacity
-    uint64_t born           # the newest SET, replacement or refill, which leaves older TTLs behind
-    uint64_t kept           # the newest write of the register that has kept the TTL
 
 
 cdef struct Lifetime:
-    # The last lifetime of a key, which is the one that shows. The fields are as in a `TtlEntry`.
-    int64_t deadline        # 0: none
+    # What a record comes to. Times are Unix ms; 0: none.
+    int64_t ends            # the deadline of the longest lifetime; INT64_MAX: never
+    int64_t deadline        # the same, of a key that shows something and has a TTL
     Dot dot                 # of the entry that gives it
-    uint64_t since
-    uint64_t end            # writes from this timestamp on are late
-    uint64_t cut            # writes before it are hidden
-    uint64_t basis
-    int64_t spare
-    int64_t outlasted       # the deadline of a concurrent creation, which one without a TTL outlasts; or 0
+    uint64_t late           # the writes of that lifetime from this timestamp on are late
+    int64_t hidden_upto     # the writes that end by then are hidden
+    int64_t first_ended     # the earliest deadline up to that
+    int64_t next_end        # the earliest later one before `ends`
+    uint64_t cuts           # a hash, which changes with what is hidden
+    bint has_content
+    bint has_ended_run
     bint is_evicted
-    bint is_late            # late writes have started it
 
 
 cdef struct Head:
@@ -215,7 +220,7 @@ cdef struct Head:
     bint yields             # the register's write does; its tombstone keeps the rank
     uint64_t overwritten    # the timestamp of the newest SET or delete that does not yield; a fold forgets it
     Slice value             # borrowed from the bytes it was decoded from
-    bint hides_register     # it lies before the cut: it shows as a tombstone, and this is its value (derived)
+    bint hides_register     # its lifetime has ended: it shows as a tombstone, and this is its value (derived)
     Slice hidden_value
     bint has_record
     LifetimeRecord record
@@ -382,7 +387,7 @@ cdef inline bint head_string_live(const Head* head) noexcept nogil:
 
 cdef inline bint head_hides_writes(const Head* head) noexcept nogil:
     cdef size_t i
-    if head.lifetime.cut == 0:
+    if head.lifetime.first_ended == 0:
         return False
     for i in range(head.size):
         if head.rows[i].is_hidden:
@@ -412,14 +417,15 @@ cdef inline Dot head_ttl_dot(const Head* head) noexcept nogil:
 
 
 cdef inline int64_t head_hidden_deadline(const Head* head) noexcept nogil:
-    """When the hidden writes have expired, or else those of an outlasted creation; 0 if there are none."""
-    return <int64_t>((head.lifetime.cut - 1) >> 16) + 1 if head_hides_writes(head) else head.lifetime.outlasted
+    """When the first lifetime has ended of which writes or entries are left; 0 if there is none."""
+    return head.lifetime.first_ended if head.lifetime.has_ended_run or head_hides_writes(head) else 0
 
 
 cdef inline int64_t head_partial_deadline(const Head* head) noexcept nogil:
-    """The earliest expiry time of a part of the key, under which it is indexed too; 0: none."""
+    """The expiry time of a part of the key, under which it is indexed too; 0: none. One that still shows goes first."""
     cdef int64_t hidden = head_hidden_deadline(head)
-    return hidden if hidden and not 0 < head.field_deadline < hidden else head.field_deadline
+    hidden = hidden if hidden and not 0 < head.field_deadline < hidden else head.field_deadline
+    return head.lifetime.next_end or hidden
 
 
 cdef inline bint head_expired(const Head* head, int64_t now_ms) noexcept nogil:

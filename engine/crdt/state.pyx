@@ -11,7 +11,8 @@ from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.release_0_6.missed_ttls cimport read_missed_ttl
 from everwrite.crdt.ttl.field_ends cimport hide_ended_increments
-from everwrite.crdt.ttl.lifetimes cimport lifetime_decode, lifetime_encode, resolve_lifetime
+from everwrite.crdt.ttl.entries cimport lifetime_decode, lifetime_encode
+from everwrite.crdt.ttl.lifetimes cimport resolve_lifetime
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice,
     put_u8, put_u64, put_varint, reader_left, reader_of, slice_of, store_u32_big, store_u64,
@@ -467,7 +468,7 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
     if r.failed:
         return Status.ERR_DECODE
     head.value = get_bytes(&r, reader_left(&r))
-    if head.record.count or head.record.born or head.record.kept:
+    if head.record.count:
         resolve_lifetime(head)
     return Status.OK
 

@@ -20,11 +20,12 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, TYPE_KINDS
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
-    KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, SPACE_USER, Element, Head, element_live, head_count,
-    head_deadline, head_kind, head_live_kinds, head_string_live, head_ttl_dot, show_element,
+    KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_TICK, SPACE_USER, Element, Head, TtlEntry,
+    element_live, head_count, head_deadline, head_kind, head_live_kinds, head_string_live, head_ttl_dot, show_element,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
-from everwrite.crdt.ttl.lifetimes cimport DROPS_HIDDEN, newest_added
+from everwrite.crdt.ttl.entries cimport DROPS_HIDDEN
+from everwrite.crdt.ttl.lifetimes cimport is_same_store, newest_added
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport is_defeated
@@ -435,10 +436,12 @@ cdef bint _merges_lifetimes(const Head* head) noexcept:
     cdef size_t i
     if head.has_register and not head.tombstone and newest_added(head).timestamp < head.dot.timestamp:
         return False    # a SET is all that shows
-    for i in range(head.record.count if head.record.count > 1 else 0):
-        if head.record.entries[i].cut and not head.record.entries[i].is_run:
-            return True
-    return head.lifetime.is_late or (head.record.count > 1 and head.lifetime.cut != 0)
+    cdef const TtlEntry* entries = head.record.entries
+    cdef bint has_ended = head.lifetime.first_ended != 0, is_concurrent = False
+    for i in range(head.record.count):
+        is_concurrent |= entries[i].role == ROLE_TICK or not is_same_store(entries[i].dot.origin, entries[0].dot.origin)
+        has_ended |= entries[i].role == ROLE_CLAIM and entries[i].upto + 1 < entries[i].dot.timestamp
+    return (is_concurrent and has_ended) or 0 < head.lifetime.late <= newest_added(head).timestamp
 
 
 cdef int _read_effects(const Change* change, Effects* does) except -1:
@@ -454,7 +457,7 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
         elif part.tag == PART_REGISTER or part.tag == PART_FLOORS:
             does.resets = True
             does.removed_kinds |= 1 << KIND_STRING
-        elif part.tag == PART_LIFETIME and part.flags == DROPS_HIDDEN:
+        elif part.tag == PART_LIFETIME and part.flags & DROPS_HIDDEN:
             return DROPS_HIDDEN
         elif part.tag == PART_CLEAR:
             does.resets = True

@@ -11,10 +11,10 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
+    ELEMENT_KINDS, ROLE_RUN, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
     head_kind, head_row, reset_row, rows_find,
 )
-from everwrite.crdt.ttl.lifetimes cimport remove_ttl_entries
+from everwrite.crdt.ttl.entries cimport ALL_ROLES, replace_ttl_entries
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
@@ -123,11 +123,9 @@ cdef int _effects_of(const Change* change) noexcept nogil:
 cdef bint _has_had_ttl(const Head* head) noexcept nogil:
     cdef size_t i
     for i in range(head.record.count):
-        if head.record.entries[i].until or head.record.entries[i].is_removal:
+        if head.record.entries[i].role < ROLE_RUN:
             return True
-    # The delete of a text replaces its TTL entries by a birth.
-    cdef bint is_deleted = head.tombstone and dot_compare(head.dot, head.replacement.dot) != 0
-    return head.has_expiry or (is_deleted and head.record.born != 0 and head.record.count == 0)
+    return head.has_expiry
 
 
 cdef bint _may_meet_late_release(Keyspace keys) noexcept nogil:
@@ -226,7 +224,7 @@ cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint jo
         head.dot, head.rank, head.yields, head.overwritten, head.value.size = Dot(0, 0), 0, False, 0, 0
     if head.replacement.dot.origin == row.origin:
         head.replacement.dot = Dot(0, 0)
-    remove_ttl_entries(head, Dot(row.origin, UINT64_MAX))
+    replace_ttl_entries(head, ALL_ROLES, Dot(row.origin, UINT64_MAX))
     return status or prune_ttl_writes(head, Dot(row.origin, UINT64_MAX)) or _defeat_updates(keys, head, row)
 
 

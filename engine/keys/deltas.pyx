@@ -280,8 +280,8 @@ cdef int put_element(
 ) noexcept nogil:
     """One element part; with `removes`, it removes the observed dots of `element` and floors its counters."""
     cdef size_t i
-    # A maximum or a sketch that begins anew does not include the hidden one, which a renewal may bring back.
-    if keys.expired and TRAITS[kind].joined and not TRAITS[kind].replaced and hides_expired_content(keys):
+    # A new lifetime overwrites nothing of the hidden one, which a renewal may bring back for longer.
+    if keys.expired and flags and not TRAITS[kind].replaced and hides_expired_content(keys):
         removes = False
     if buffer_reserve(&keys.delta, ELEMENT_PART_BYTES_MAX + name.size + value.size) < 0:
         return Status.ERR_MEMORY
@@ -404,7 +404,7 @@ cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil:
     if row != NULL and (row.counter or row.floor):
         return keys.absent or not row_live(row)
     # A total of this origin may be hidden.
-    return keys.head.lifetime.cut != 0 or begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
+    return keys.head.lifetime.first_ended != 0 or begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
 
 
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil:
@@ -423,7 +423,7 @@ cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil:
 cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil:
     cdef uint64_t below = keys.clock.last - 1
     # An empty record first: the origin's total has only expired, and becomes its earlier one.
-    cdef bint keeps = keys.head.lifetime.cut != 0 or hides_expired_content(keys)
+    cdef bint keeps = keys.head.lifetime.first_ended != 0 or hides_expired_content(keys)
     cdef int failed = put_varint(&keys.delta, 1 + keeps)
     if keeps:
         failed |= put_dot(&keys.delta, Dot(keys.own_origin, 0)) or put_u64(&keys.delta, 0)

@@ -1,5 +1,5 @@
 """The quick way of plain keys: those that were only ever written as a register, or counted up, by one store.
-They may have a TTL, and a counter its creation.
+They may have a TTL, and a counter its run.
 
 Most keys of most stores are such. Their change and their state are put together directly, where
 the general way makes a delta, parses it, joins it and encodes the outcome. Both ways give the same
@@ -12,6 +12,7 @@ from libc.stdint cimport int64_t, uint64_t
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport DigestKey
+from everwrite.crdt.state cimport TtlEntry
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.memtable cimport Entry
 from everwrite.util.coding cimport Slice
@@ -31,7 +32,8 @@ cdef struct Plain:
     uint64_t basis               # of its stamp, and then of the new one; 0: none
     uint64_t context             # its origin's last update, which may have set the TTL
     Slice record                 # its lifetime record as stored, or nothing
-    Dot ttl                      # of that record's entry
+    TtlEntry ttl                 # that record's entries; with the timestamp 0, it has no such one
+    TtlEntry run
     int64_t deadline             # 0: none
 
 

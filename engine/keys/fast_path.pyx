@@ -1,22 +1,23 @@
 """Plain registers, quickly: see fast_path.pxd."""
 
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint32_t, uint64_t
-from libc.string cimport memcmp, memcpy, memset
+from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.change cimport (
     CHANGE_STAMPED, PART_COUNTER, PART_EXPIRY, PART_FLOORS, PART_LIFETIME, PART_REGISTER, REGISTER_TOMBSTONE,
-    STAMP_ORDERED, STAMP_YIELDS, Change, Part, part_next, put_expiry, put_lifetime_part,
+    STAMP_ORDERED, STAMP_YIELDS, Change, Part, part_next, put_expiry,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.digest cimport digest_key, no_sum, plain_item
 from everwrite.crdt.state cimport (
     ANEW_COUNTER_BYTES, KIND_BITS, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER,
-    PLAIN_TOMBSTONE, SPACE_USER, YIELD_MARK, Sum, TtlEntry, head_count, head_deadline, head_decode, head_expired,
-    head_is_plain, head_plain_value,
+    PLAIN_TOMBSTONE, ROLE_OPEN_RUN, ROLE_RUN, ROLE_TTL, SPACE_USER, YIELD_MARK, Sum, TtlEntry, head_count,
+    head_deadline, head_decode, head_expired, head_is_plain, head_plain_value,
 )
-from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, ENTRY_BYTES_MAX, REPLACES_ENTRIES, get_ttl_entry, store_ttl_entry,
+from everwrite.crdt.ttl.entries cimport (
+    ENTRY_BYTES_MAX, REPLACES_OWN, get_ttl_entry, store_lifetime_start, store_ttl_entry, ttl_entry,
 )
+from everwrite.crdt.ttl.lifetimes cimport is_same_life
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.changes.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.delete_wins cimport YIELDING_MANIFEST_VERSION, stamp_basis
@@ -24,11 +25,11 @@ from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport index_expiry
-from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes
+from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes, shares_lifetimes
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_reserve, buffer_slice, empty_slice, get_u8, get_u64, load_u64, reader_left,
-    reader_of, slice_of, store_u64, store_varint,
+    Buffer, Reader, Slice, buffer_reserve, buffer_slice, empty_slice, get_u8, load_u64, put_bytes, reader_left,
+    reader_of, slice_equal, slice_of, store_u64, store_varint,
 )
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 from everwrite.util.hashing cimport hash64
@@ -52,11 +53,7 @@ cdef enum:
     ORDERED_STAMP = CHANGE_STAMPED | STAMP_YIELDS | STAMP_ORDERED
     WITH_RECORD = 16             # head flag
     RECORD_MARK = 255
-    # Headers of a record with one entry: of a counter, and of a register, which may also be its birth.
-    COUNTER_RECORD = 16
-    REGISTER_RECORD = 24
-    BORN_RECORD = 26
-    RECORD_BYTES_MAX = 19 + ENTRY_BYTES_MAX
+    RECORD_BYTES_MAX = 3 + 2 * ENTRY_BYTES_MAX
 
 
 cdef extern from *:
@@ -85,36 +82,48 @@ cdef inline uint8_t* _put_dot(uint8_t* at, Dot dot) noexcept nogil:
 
 
 cdef bint _take_record(Slice* stored, Plain* plain) noexcept nogil:
-    """Read a record with one plain TTL or creation. The head's other fields then have their usual offsets."""
+    """Read a record with a TTL, a counter's run, or both. The head's other fields then have their usual offsets."""
     cdef bint counts = stored.data[0] == PLAIN_COUNTER | WITH_RECORD
     cdef size_t start = 1 if counts else PLAIN_BYTES
     cdef Reader r = Reader(stored.data + start, stored.data + stored.size, False)
     cdef TtlEntry entry
     if not (counts or stored.data[0] == PLAIN_REGISTER | WITH_RECORD) or stored.size <= PLAIN_BYTES:
         return False
-    if get_u8(&r) != RECORD_MARK or (get_u8(&r) != COUNTER_RECORD if counts else get_u8(&r) | 2 != BORN_RECORD):
+    cdef Dot register = Dot(0, 0) if counts else Dot(load_u64(stored.data + 1), load_u64(stored.data + 9))
+    cdef int _i, count = get_u8(&r) if get_u8(&r) == RECORD_MARK else 0
+    entry.dot, plain.ttl.dot, plain.run.dot = register, Dot(0, 0), Dot(0, 0)
+    for _i in range(count if count <= 1 + counts else 0):
+        get_ttl_entry(&r, &entry, entry.dot)
+        if entry.role == ROLE_TTL and entry.since == 0 and entry.until < INT64_MAX:
+            plain.ttl = entry
+        elif entry.role in (ROLE_RUN, ROLE_OPEN_RUN):
+            plain.run = entry
+    if get_u8(&r) or r.failed or not 0 < count == (plain.ttl.dot.timestamp != 0) + (plain.run.dot.timestamp != 0):
         return False
-    plain.ttl.origin = get_u64(&r) if counts else load_u64(stored.data + 1)
-    plain.ttl.timestamp = get_u64(&r) if counts else load_u64(stored.data + 9)
-    get_ttl_entry(&r, &entry, plain.ttl)
-    if get_u8(&r) or r.failed or entry.cut or entry.is_evicted or entry.is_emptied:
-        return False
-    plain.record, plain.deadline = slice_of(stored.data + start, r.at - stored.data - start), entry.until
+    plain.record = slice_of(stored.data + start, r.at - stored.data - start)
+    plain.deadline = plain.ttl.until if plain.ttl.dot.timestamp else 0
     stored[0] = slice_of(stored.data + plain.record.size, stored.size - plain.record.size)
-    if entry.is_creation:
-        return counts
-    return 0 < entry.until < INT64_MAX and (counts or entry.basis == plain.ttl.timestamp)
+    if not counts:
+        return dot_compare(plain.ttl.dot, register) == 0 and is_same_life(plain.ttl.life, register)
+    if count == 2:
+        return plain.run.dot.origin == plain.ttl.dot.origin and is_same_life(plain.run.life, plain.ttl.life)
+    return plain.deadline or plain.run.until == 0
 
 
-cdef Slice _store_record(uint8_t* room, int header, TtlEntry* entry, Dot dot, int64_t deadline) noexcept nogil:
-    """The record of a register's TTL, or without a `deadline` of a counter's creation. Fills in its entry."""
-    memset(entry, 0, sizeof(TtlEntry))
-    entry.dot, entry.until, entry.is_creation = dot, deadline, deadline == 0
-    entry.since = entry.written = dot.timestamp
-    entry.basis = dot.timestamp if deadline else 0
-    room[0], room[1] = RECORD_MARK, header
-    cdef uint8_t* end = store_ttl_entry(room + 2 if deadline else _put_dot(room + 2, dot), entry)
+cdef Slice _store_record(uint8_t* room, const TtlEntry* first, const TtlEntry* second, Dot register) noexcept nogil:
+    """`second` may be NULL."""
+    room[0], room[1] = RECORD_MARK, 1 + (second != NULL)
+    cdef uint8_t* end = store_ttl_entry(room + 2, first, register)
+    end = end if second == NULL else store_ttl_entry(end, second, first.dot)
     end[0] = 0
+    return slice_of(room, end + 1 - room)
+
+
+cdef Slice _store_part(uint8_t* room, int actions, const TtlEntry* entry, uint64_t stable) noexcept nogil:
+    """As `put_lifetime_part`, for one entry."""
+    cdef uint8_t* length = store_lifetime_start(room, actions, entry.dot, stable)
+    cdef uint8_t* end = store_ttl_entry(length + 1, entry, entry.dot)
+    length[0], end[0] = <uint8_t>(end - length - 1), 0
     return slice_of(room, end + 1 - room)
 
 
@@ -189,7 +198,7 @@ cdef int _find_plain(
     keys.lsm.set_overwriting(False)
     keys.lsm.set_cached_only(False)
     plain.form = plain.total = plain.anew = plain.basis = plain.context = plain.deadline = plain.record.size = 0
-    plain.dot = plain.ttl = Dot(0, 0)
+    plain.dot = plain.ttl.dot = plain.run.dot = Dot(0, 0)
     if found < 0 or keys.lsm.cache.attempt.missed:
         return Status.WOULD_BLOCK
     if found == 0:
@@ -199,7 +208,8 @@ cdef int _find_plain(
     cdef const uint8_t* start = stored.data
     plain.form = start[0] & ~WITH_RECORD
     if start[0] & WITH_RECORD and not (
-        _take_record(&stored, plain) and stored.size >= PLAIN_BYTES and plain.ttl.origin == origin
+        _take_record(&stored, plain) and stored.size >= PLAIN_BYTES
+        and (plain.ttl.dot.origin or plain.run.dot.origin) == origin
     ):
         return Status.WOULD_BLOCK
     if plain.form == STAMPED_REGISTER:
@@ -226,7 +236,7 @@ cdef int _find_plain(
             return Status.WOULD_BLOCK
         plain.dot = Dot(load_u64(stored.data + 2), load_u64(stored.data + 19))
         plain.context, plain.total = load_u64(stored.data + 11), <int64_t>load_u64(stored.data + 27)
-        if plain.context != max(plain.dot.timestamp, plain.ttl.timestamp):
+        if plain.context != max(plain.dot.timestamp, plain.ttl.dot.timestamp):
             return Status.WOULD_BLOCK
     elif plain.form == PLAIN_REGISTER or plain.form == PLAIN_TOMBSTONE:
         plain.dot = Dot(load_u64(start + 1), load_u64(start + 9))
@@ -265,7 +275,7 @@ cdef inline inlined_int _set_plain(
     if deadline_ms or plain.deadline:
         if yields or keys.evictions_win(key) or not keys.writes_lifetimes:
             return Status.WOULD_BLOCK
-        return _set_with_ttl(keys, &plain, value, deadline_ms, may_share_lifetimes(keys, key))
+        return _set_with_ttl(keys, &plain, value, deadline_ms)
     if yields:
         plain.basis = stamp_basis(keys, plain.name, True) | YIELD_MARK
     # A number takes increments, so it needs a stamp. Other values may survive an eviction.
@@ -317,29 +327,32 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
     return _write_register(keys, &plain, change.dot, part.value, part.flags != 0, empty_slice(), empty_slice(), 0)
 
 
-cdef inline bint _may_replace_ttl(Keyspace keys, const Plain* plain, int64_t deadline, bint is_born) noexcept nogil:
+cdef inline bint _may_replace_ttl(Keyspace keys, const Plain* plain, int64_t deadline) noexcept nogil:
     cdef int64_t now_ms = keys.clock.now_ms()
     if plain.basis or _is_due(keys, plain.deadline, now_ms) or _is_due(keys, deadline, now_ms):
         return False
-    # With the same deadline a SET keeps the TTL, and an older birth would have to be stored.
-    cdef bint keeps_birth = not is_born and plain.record.size and plain.record.data[1] == BORN_RECORD
-    return 0 < deadline < INT64_MAX and deadline != plain.deadline and not keeps_birth
+    return 0 < deadline < INT64_MAX and deadline != plain.deadline  # with the same deadline a SET keeps the TTL
 
 
-cdef int _set_with_ttl(Keyspace keys, Plain* plain, Slice value, int64_t deadline, bint is_shared) noexcept nogil:
-    """As `_plan_value`."""
+cdef inline Slice _record_of_set(uint8_t* room, TtlEntry* ttl, Dot dot, int64_t deadline) noexcept nogil:
+    ttl[0] = ttl_entry(ROLE_TTL, dot, dot)
+    ttl.until = deadline
+    return _store_record(room, ttl, NULL, dot)
+
+
+cdef int _set_with_ttl(Keyspace keys, Plain* plain, Slice value, int64_t deadline) noexcept nogil:
+    """As `_plan_birth`."""
     cdef uint8_t room[RECORD_BYTES_MAX]
-    cdef TtlEntry entry
-    if not _may_replace_ttl(keys, plain, deadline, is_shared):
+    cdef uint8_t part[RECORD_BYTES_MAX]
+    cdef TtlEntry ttl
+    if not _may_replace_ttl(keys, plain, deadline):
         return Status.WOULD_BLOCK
-    cdef Dot dot = _next_dot(keys)
-    cdef Slice record = _store_record(room, BORN_RECORD if is_shared else REGISTER_RECORD, &entry, dot, deadline)
-    cdef int actions = REPLACES_ENTRIES | ADDS_ENTRY | BEGINS_VALUE * is_shared
-    cdef uint64_t stable = 0 if is_shared else stamp_basis(keys, plain.name, False)
+    cdef Slice record = _record_of_set(room, &ttl, _next_dot(keys), deadline)
+    cdef Slice lifetime = _store_part(part, REPLACES_OWN, &ttl, stamp_basis(keys, plain.name, False))
     keys.delta.size = 0
-    if put_expiry(&keys.delta, deadline) or put_lifetime_part(&keys.delta, actions, 0, &entry, stable, 0):
+    if put_expiry(&keys.delta, deadline) or put_bytes(&keys.delta, lifetime.data, lifetime.size):
         return Status.ERR_MEMORY
-    return _write_register(keys, plain, dot, value, False, record, buffer_slice(&keys.delta), deadline)
+    return _write_register(keys, plain, ttl.dot, value, False, record, buffer_slice(&keys.delta), deadline)
 
 
 cdef int _join_with_ttl(Keyspace keys, Plain* plain, Dot dot, Slice value, Reader r) noexcept nogil:
@@ -347,18 +360,23 @@ cdef int _join_with_ttl(Keyspace keys, Plain* plain, Dot dot, Slice value, Reade
     cdef uint8_t room[RECORD_BYTES_MAX]
     cdef Slice tail = slice_of(r.at, reader_left(&r))
     cdef Part expiry, part
-    cdef TtlEntry entry
+    cdef TtlEntry ttl
     if part_next(&r, &expiry) != 1 or expiry.tag != PART_EXPIRY or part_next(&r, &part) != 1 or reader_left(&r):
         return Status.WOULD_BLOCK
-    if part.tag != PART_LIFETIME or part.flags & ~BEGINS_VALUE != REPLACES_ENTRIES | ADDS_ENTRY:
+    if part.tag != PART_LIFETIME or part.flags != REPLACES_OWN or part.dot_count:
         return Status.WOULD_BLOCK
-    cdef bint is_born = part.flags & BEGINS_VALUE
-    if part.after or part.dot_count or not _may_replace_ttl(keys, plain, expiry.deadline, is_born):
+    cdef Slice record = _record_of_set(room, &ttl, dot, expiry.deadline)
+    if not (slice_equal(part.value, slice_of(room + 2, record.size - 3)) and _may_replace_ttl(keys, plain, ttl.until)):
         return Status.WOULD_BLOCK
-    cdef Slice record = _store_record(room, BORN_RECORD if is_born else REGISTER_RECORD, &entry, dot, expiry.deadline)
-    if part.value.size < record.size - 3 or memcmp(part.value.data, record.data + 2, record.size - 3) != 0:
-        return Status.WOULD_BLOCK
-    return _write_register(keys, plain, dot, value, False, record, tail, expiry.deadline)
+    return _write_register(keys, plain, dot, value, False, record, tail, ttl.until)
+
+
+cdef inline bint _may_extend_run(Keyspace keys, const Plain* plain) noexcept nogil:
+    """As `_plan_run` would, of a counter that other stores write too."""
+    cdef const TtlEntry* run = &plain.run
+    if dot_compare(run.dot, plain.dot) or run.role != ROLE_RUN:
+        return False
+    return plain.deadline or not vector_covers(keys.horizon.of_entry(plain.name), run.life.origin, run.life.timestamp)
 
 
 cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
@@ -368,14 +386,17 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     cdef size_t head_size = PLAIN_COUNTER_BYTES
     cdef size_t part_size = COUNTER_PART
     cdef Plain plain
-    cdef TtlEntry creation
-    cdef uint64_t stable
+    cdef uint8_t lifetime[RECORD_BYTES_MAX]
+    cdef Slice tail = empty_slice()
     cdef Dot dot
     if keys.yields_in(key) or _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1:
         return Status.WOULD_BLOCK
     if plain.form not in (PLAIN_COUNTER, 0):
         return Status.WOULD_BLOCK
     if plain.deadline and _is_due(keys, plain.deadline, keys.clock.now_ms()):
+        return Status.WOULD_BLOCK
+    cdef bint extends = plain.record.size and shares_lifetimes(keys, key)
+    if extends and not _may_extend_run(keys, &plain):
         return Status.WOULD_BLOCK
     if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
         return Status.WOULD_BLOCK
@@ -392,13 +413,19 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     dot.timestamp = keys.clock.tick()
     if _is_due(keys, plain.deadline, dot.timestamp >> 16):
         return Status.WOULD_BLOCK   # the clock is ahead, or has just passed the expiry
-    keys.delta.size = 0
     if plain.form == 0 and may_share_lifetimes(keys, key):
-        # As `_plan_creation`.
-        plain.record = _store_record(&stored[1], COUNTER_RECORD, &creation, dot, 0)
-        stable = stamp_basis(keys, plain.name, False)
-        if put_lifetime_part(&keys.delta, REPLACES_ENTRIES | ADDS_ENTRY, 0, &creation, stable, 0) < 0:
-            return Status.ERR_MEMORY
+        # As `_plan_birth`.
+        plain.run = ttl_entry(ROLE_RUN if shares_lifetimes(keys, key) else ROLE_OPEN_RUN, dot, dot)
+        plain.record = _store_record(&stored[1], &plain.run, NULL, Dot(0, 0))
+        tail = _store_part(lifetime, REPLACES_OWN, &plain.run, stamp_basis(keys, plain.name, False))
+    elif extends:
+        plain.run.dot, plain.run.until, plain.run.slot = dot, plain.deadline, 0
+        if plain.deadline:
+            plain.run.upto = 0
+            plain.record = _store_record(&stored[1], &plain.ttl, &plain.run, Dot(0, 0))
+        else:
+            plain.record = _store_record(&stored[1], &plain.run, NULL, Dot(0, 0))
+        tail = _store_part(lifetime, 0, &plain.run, 0)
     else:
         _put_piece(&stored[1], plain.record)
     stored[0] = PLAIN_COUNTER | WITH_RECORD * (plain.record.size != 0)
@@ -426,7 +453,7 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     store_u64(&part[1], <uint64_t>result[0])
     cdef Update update = Update(
         dot, slice_of(stored, plain.record.size + head_size), slice_of(part, part_size), empty_slice(),
-        buffer_slice(&keys.delta), plain_item(dot, result, plain.ttl, plain.deadline, plain.place), plain.deadline,
+        tail, plain_item(dot, result, plain.ttl.dot, plain.deadline, plain.place), plain.deadline,
     )
     return _write_plain(keys, &plain, &update)
 
@@ -533,7 +560,9 @@ cdef inline inlined_int _write_plain(Keyspace keys, Plain* plain, const Update* 
     group.size = _put_piece(_put_piece(_put_piece(at, update.part), update.value), update.tail) - group.data
 
     cdef const int64_t* total = &plain.total if plain.form == PLAIN_COUNTER else NULL
-    cdef Sum before = plain_item(plain.dot, total, plain.ttl, plain.deadline, plain.place) if live_before else no_sum()
+    cdef Sum before = no_sum()
+    if live_before:
+        before = plain_item(plain.dot, total, plain.ttl.dot, plain.deadline, plain.place)
     keys.replace_head(key, plain.leaf, before, update.item, <int>live - <int>live_before)
     keys.user_change_count += 1
     if keys.changes.consumers != NULL:

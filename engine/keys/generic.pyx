@@ -69,7 +69,7 @@ cdef int op_persist(Keyspace keys, Slice key) noexcept nogil:
     cdef int status = keys.begin(key)
     if status <= 0:
         return status
-    if not (head_deadline(&keys.head) or keys.head.lifetime.outlasted):
+    if not (head_deadline(&keys.head) or keys.head.lifetime.next_end):
         return 0
     status = op_outlast_eviction(keys, 0) or delta_begin(keys) or put_expiry(&keys.delta, 0)
     status = status or delta_end(keys)

@@ -157,6 +157,9 @@ cdef class Keyspace:
     cdef PlacementRule placement        # maps keys to leaves
     cdef bint displaced                 # some key may be displaced, so the tables' hash index is not in leaf order
     cdef int64_t next_deadline          # no expiry is due before this; 0: unknown
+    # The part of that index in which lifetimes may end beside longer ones, up to a time; 0: there is none.
+    cdef Buffer ending_from
+    cdef int64_t ending_upto
     cdef int64_t first_deadline         # no entry of the index of expiries is before this; 0: unknown
     # Registers of the buckets with siblings are written as multi-value registers, and read as what both kinds hold, so
     # that a policy may change at any time. None: this store's user knows of no policies, and the kinds are apart.

@@ -191,6 +191,7 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.element_key)
     action(&keys.creation_key)
     action(&keys.expiry_key)
+    action(&keys.ending_from)
     action(&keys.tally.next_key)
     action(&keys.encoded)
     action(&keys.encoded_old)

@@ -18,14 +18,14 @@ from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_STRING, SPACE_USER, TTL_EVICTED, Collection, Head, Replacement,
-    Row, Sum, TtlEntry, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
+    Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
     head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind, head_partial_deadline,
     head_row, head_string_live, head_ttl_dot, head_write_dot, put_expiry_key, reset_row, rows_insert_at,
 )
+from everwrite.crdt.ttl.entries cimport ALL_ROLES, WRITTEN_ROLES, merge_lifetime_part, replace_ttl_entries
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
 from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, EMPTIES_KEY, KEEPS_TTL, REPLACES_ENTRIES, add_ttl_entry, advance_creation, get_ttl_entry,
-    lost_late_write, newest_added, remove_ttl_entries, resolve_lifetime, reveal_string,
+    is_hidden_write, lost_late_write, newest_added, resolve_lifetime, reveal_string,
 )
 from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
@@ -49,10 +49,11 @@ from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.sizes cimport describe_head
 from everwrite.keys.swept cimport is_sweep_offered
 from everwrite.keys.ttl.expired_tally cimport tally_head
+from everwrite.keys.ttl.expiry cimport ENDING_MARK, note_ending
 from everwrite.keys.ttl.hidden_writes cimport align_with_state, hide_writes, reveal_writes, split_named
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_slice, get_varint, load_u64, reader_left, reader_of, slice_of, store_u64,
+    Reader, Slice, buffer_slice, load_u64, reader_left, reader_of, slice_of, store_u64,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
@@ -172,14 +173,14 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int64_t deadline_before = head_deadline(&keys.head)
     cdef int64_t partial_before = head_partial_deadline(&keys.head)
     # The first change of a permanent replacement outlasts the TTL of the value that its last one defeats.
-    cdef int64_t held_ms = deadline_before or (keys.head.lifetime.outlasted if keys.head.has_record else 0)
+    cdef int64_t held_ms = deadline_before or keys.head.lifetime.next_end
     cdef bint was_mixed = _has_several_kinds(&keys.head)
-    cdef bint known, evicted = head_evicted(&keys.head)
+    cdef bint known, is_ending, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
     cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
     cdef uint64_t hinted_before = hinted_elements(keys), created = 0
     cdef Row* row
-    cdef uint64_t cut = keys.head.lifetime.cut     # up to which its elements are hidden
+    cdef uint64_t cuts = keys.head.lifetime.cuts   # by which its elements are hidden
     cdef size_t noted = keys.notes.taken.size
     cdef int status
     if keys.head.pack.kind and own_pack(keys) < 0:
@@ -192,18 +193,18 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         sum_before = no_sum()   # voids the hint: revealed elements may have increments
     _prepare_join(&keys.head)
     if change.flags & CHANGE_FULL_STATE:
-        status = _merge_full(keys, change, &cut)
+        status = _merge_full(keys, change)
     else:
-        status = _expose_to_delta(keys, change, &cut) if hid_elements else Status.OK
+        status = _expose_to_delta(keys, change, &cuts) if hid_elements else Status.OK
         status = status or (defeat_before_delta(keys, change) if change.stamp else 0) or _merge_delta(keys, change)
     if status >= 0:
         status = defeat_after(keys, change)
     if status >= 0 and keys.head.ttl_count:
         status = prune_ttl_writes(&keys.head, Dot(0, 0))
-    if status >= 0 and (keys.head.has_record or keys.head.record.count or keys.head.record.born):
+    if status >= 0 and (keys.head.has_record or keys.head.record.count):
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
         resolve_lifetime(&keys.head)
-        status = _follow_cut(keys, change, cut, hid_elements) if keys.head.collection_count else Status.OK
+        status = _follow_cuts(keys, change, cuts, hid_elements) if keys.head.collection_count else Status.OK
         if status >= 0 and keys.notes.wanted and kind_before and not deadline_before:
             status = _note_late_writes(keys)
     if keys.head.collection_count and TRAITS[keys.head.collections[keys.head.collection_count - 1].kind].recent:
@@ -247,7 +248,9 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         status = _store_head(keys, kind_before, deadline_before, place, item, created)
     cdef int64_t partial = head_partial_deadline(&keys.head)
     if status >= 0 and partial != partial_before and keys.key.data[0] == SPACE_USER:
-        status = _move_expiry(keys, partial_before, partial, head_deadline(&keys.head), 0)
+        is_ending = keys.head.lifetime.next_end != 0
+        status = _move_expiry(keys, partial_before, partial, head_deadline(&keys.head), ENDING_MARK * is_ending)
+        status = status or (note_ending(keys, partial) if is_ending else Status.OK)
     return status
 
 
@@ -257,35 +260,35 @@ cdef inline bint _has_several_kinds(const Head* head) noexcept nogil:
 
 cdef inline void _prepare_join(Head* head) noexcept nogil:
     """Undo what decoding has derived."""
-    if head.lifetime.cut:
+    if head.lifetime.first_ended:
         reveal_string(head)
     if head.has_missed_ttl:
         head.expiry_dot, head.has_missed_ttl = head.dot, False
 
 
-cdef int _expose_to_delta(Keyspace keys, const Change* change, uint64_t* cut) noexcept nogil:
+cdef int _expose_to_delta(Keyspace keys, const Change* change, uint64_t* cuts) noexcept nogil:
     """Reveal the hidden writes that a delta may remove or add to. Its writer may have seen them."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     while part_next(&r, &part) == 1:
         if part.tag == PART_CLEAR or (part.tag == PART_ELEMENT and TRAITS[part.kind].rights):
-            cut[0] = 0
-            return reveal_writes(keys, 0)
-    return split_named(keys, change, 0, True)
+            cuts[0] = 0
+            return reveal_writes(keys, NULL)
+    return split_named(keys, change, NULL, True)
 
 
-cdef int _follow_cut(Keyspace keys, const Change* change, uint64_t before, bint hid_elements) noexcept nogil:
-    """After a merge: hide exactly the writes before the key's cut. Those before `before` were hidden already."""
-    cdef uint64_t cut = keys.head.lifetime.cut
-    cdef bint is_state = change.flags & CHANGE_FULL_STATE
-    cdef int at, i, status = reveal_writes(keys, cut) if cut < before or is_state else Status.OK
-    if cut > before:
-        status = status or hide_writes(keys, cut)
-    elif cut and not is_state and (change.dot.timestamp < cut or hid_elements):
-        status = status or split_named(keys, change, cut, change.dot.timestamp >= cut)
+cdef int _follow_cuts(Keyspace keys, const Change* change, uint64_t before, bint hid_elements) noexcept nogil:
+    """After a merge: hide exactly the writes before their run's cut. They were split by the cuts `before`."""
+    cdef const Head* head = &keys.head
+    cdef bint is_hidden = is_hidden_write(head, change.dot)
+    cdef int at, i, status = Status.OK
+    if head.lifetime.cuts != before or change.flags & CHANGE_FULL_STATE:
+        status = reveal_writes(keys, head) or hide_writes(keys, head)
+    elif is_hidden or hid_elements:
+        status = split_named(keys, change, head, not is_hidden)
     if head_find(&keys.head, KIND_HIDDEN) != NULL and head_count(&keys.head, KIND_HIDDEN) == 0:
         # Only floors can be left, which go back to their elements.
-        status = status or reveal_writes(keys, cut)
+        status = status or reveal_writes(keys, head)
         at = head_find(&keys.head, KIND_HIDDEN) - &keys.head.collections[0]
         keys.head.collection_count -= 1
         for i in range(at, keys.head.collection_count):
@@ -383,7 +386,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             dot = part.over if part.flags & TTL_EVICTED else change.dot
             status = join_expiry(&keys.head, dot, part.deadline, part.flags)
         elif part.tag == PART_LIFETIME:
-            status = _delta_lifetime(keys, change, &part, rank or change.dot.timestamp)
+            status = merge_lifetime_part(&keys.head, &part, change.dot, _surviving_roles(&keys.head, change))
         elif part.tag == PART_SEEN:
             status = check_override_notice(keys, change, &part)
             for i in range(part.dot_count):
@@ -403,8 +406,6 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             ended.has_lost = ended.kind and ended.checksum != keys.head.sum.low
         elif part.tag == PART_ELEMENT:
             status = 0
-            if part.flags and keys.head.record.count:
-                advance_creation(&keys.head, change.dot, False)
             if first_element and part.floor_count and not part.flags:
                 status = defer_resets(keys, part.kind, start, &r, change.dot)
             choose_packing(keys, part.kind, change.parts.size)
@@ -495,39 +496,10 @@ cdef bint _has_lifetime_part(Reader parts) noexcept nogil:
     return reader_left(&parts) != 0
 
 
-cdef int _delta_lifetime(Keyspace keys, const Change* change, const Part* part, uint64_t birth) noexcept nogil:
-    """`birth`: the timestamp with which the change competes. That of a yielding one is older than its dot."""
-    cdef Head* head = &keys.head
-    cdef Reader r = reader_of(part.value)
-    cdef TtlEntry entry
-    cdef size_t i
-    cdef Dot seen
-    head.record.born = max(head.record.born, part.after, birth if part.flags & BEGINS_VALUE else 0)
-    if part.flags & KEEPS_TTL:
-        head.record.kept = max(head.record.kept, birth)
-    if part.flags & ADDS_ENTRY:
-        get_ttl_entry(&r, &entry, change.dot)
-    # The writer cannot list the stable entries that it has collected, and that this store may still hold.
-    cdef uint64_t stable = change.dot.timestamp - get_varint(&r) if reader_left(&r) else 0
-    for i in range(head.record.count if stable else 0, 0, -1):
-        if head.record.entries[i - 1].dot.timestamp <= stable:
-            remove_ttl_entries(head, head.record.entries[i - 1].dot)
-    if part.flags & (REPLACES_ENTRIES | ADDS_ENTRY | EMPTIES_KEY):
-        remove_ttl_entries(head, change.dot, not part.flags & REPLACES_ENTRIES)
-    if part.flags & EMPTIES_KEY:
-        advance_creation(head, change.dot, True)
-    for i in range(part.dot_count):
-        seen = dot_at(part.dots, i)
-        remove_ttl_entries(head, seen, part.flags & EMPTIES_KEY)
-        if part.flags & EMPTIES_KEY:
-            advance_creation(head, seen, True)
-        if head.has_expiry and dot_compare(head.expiry_dot, seen) == 0 and join_expiry(head, seen, 0) < 0:
-            return Status.ERR_MEMORY
-    if not part.flags & ADDS_ENTRY or 0 < change.basis < head.deleted.timestamp:
-        return Status.OK
-    if part.flags & BEGINS_VALUE:
-        entry.basis = entry.since = birth
-    return add_ttl_entry(head, &entry)
+cdef inline int _surviving_roles(const Head* head, const Change* change) noexcept nogil:
+    if 0 < change.basis < head.deleted.timestamp:
+        return 0
+    return ALL_ROLES & ~WRITTEN_ROLES if is_defeated(head, change) else ALL_ROLES
 
 
 cdef Reader _prefetch_elements(Keyspace keys, Reader r) noexcept nogil:
@@ -622,7 +594,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     return status
 
 
-cdef int _merge_full(Keyspace keys, const Change* change, uint64_t* cut) noexcept nogil:
+cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     cdef Seen seen
@@ -638,7 +610,6 @@ cdef int _merge_full(Keyspace keys, const Change* change, uint64_t* cut) noexcep
     if status < 0:
         return status
     _prepare_join(&keys.theirs)
-    cut[0] = min(cut[0], keys.theirs.lifetime.cut)
     status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
     if status == Status.OK and not is_sweep_offered():
         status = align_with_state(keys)
@@ -660,6 +631,7 @@ cdef int _merge_full(Keyspace keys, const Change* change, uint64_t* cut) noexcep
     loser = join_replacement(&keys.head, keys.theirs.replacement)
     # Unless both sides include the loser: then the winner's side has removed it, and so has the sweep.
     if loser.dot.timestamp > min(keys.key_context(loser.dot.origin), head_context(&keys.theirs, loser.dot.origin)):
+        replace_ttl_entries(&keys.theirs, WRITTEN_ROLES, loser.dot, loser.after)
         status = discard_writes(keys, loser, ELEMENT_KINDS, RULE_REPLACE)
         if status < 0:
             return status

@@ -12,6 +12,7 @@ from everwrite.crdt.state cimport (
     SHOWN_BYTES, Element, ElementDot, Kind, Replacement, Row, element_clear, element_has_increments, head_context,
     head_count, head_deadline, head_kind, reset_row, row_live, rows_find, show_element,
 )
+from everwrite.crdt.ttl.entries cimport WRITTEN_ROLES, replace_ttl_entries
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
 from everwrite.keys.data_type cimport DataType
@@ -44,6 +45,7 @@ cdef int discard_writes(Keyspace keys, Replacement loser, int mask, int rule) no
     cdef Losses losses
     cdef int status = Status.OK
     cdef int kind, i
+    replace_ttl_entries(&keys.head, WRITTEN_ROLES, loser.dot, loser.after)
     buffer_init(&losses.dots)
     buffer_init(&losses.content)
     for i in range(keys.head.collection_count if loser.dot.timestamp else 0):

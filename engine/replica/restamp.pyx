@@ -272,7 +272,6 @@ cdef class Restamper:
         head.replacement.after = self.timestamp(head.replacement.dot.origin, head.replacement.after)
         self._dot(&head.replacement.dot)
         self._dot(&head.deleted)
-        head.record.born, head.record.kept = self.timestamp(0, head.record.born), self.timestamp(0, head.record.kept)
         for i in range(<int>head.record.count):
             self._ttl_entry(&head.record.entries[i])
         for i in range(head.collection_count):
@@ -288,8 +287,8 @@ cdef class Restamper:
     cdef int _ttl_entry(self, TtlEntry* entry) except -1:
         if 0 < entry.until < INT64_MAX:
             entry.until = self.deadline(entry.dot.timestamp, entry.until)
-        entry.since, entry.basis = self.timestamp(0, entry.since), self.timestamp(0, entry.basis)
-        entry.cut, entry.written = self.timestamp(0, entry.cut), self.timestamp(0, entry.written)
+        entry.since, entry.upto = self.timestamp(0, entry.since), self.timestamp(0, entry.upto)
+        self._dot(&entry.life)
         return self._dot(&entry.dot)
 
     cdef int _element(self, int kind, Slice stored) except -1:

@@ -12,8 +12,8 @@ HEAD, ELEMENT_STATE = 7, 8
 HAS_REGISTER, IS_TOMBSTONE, HAS_EXPIRY, HAS_ROWS, HAS_COLLECTIONS, HAS_LOST = 1, 2, 4, 8, 16, 32
 HAS_COUNTER, HAS_FLOOR, HAS_SEEN = 1, 2, 4
 RECORD_FOLLOWS = 255
-UNTIL_AND_ROLE, ROLES_WITH_WRITTEN = 225, (96, 192, 224)
-HAS_BORN, HAS_KEPT, ONLY_REGISTER, ENTRY_FIELDS = 1, 4, 8, 31
+SAME_ORIGIN, HAS_SINCE, HAS_SLOT, LIFE_OLDER, LIFE_NEAR = 8, 16, 32, 64, 128
+TIMES_BY_ROLE = (1, 1, 1, 0, 2, 0, 2, 2)
 
 
 class Cursor:
@@ -73,12 +73,13 @@ def read_rows(cursor: Cursor, counter: Counter, context: dict[int, int] | None) 
 
 def skip_lifetime_record(cursor: Cursor) -> None:
     """lifetimes.py is the model of what it says."""
-    header = cursor.varint()
-    cursor.take(8 * (header & (HAS_BORN | HAS_KEPT)).bit_count())
-    for _ in range(header >> 4):
-        cursor.take(0 if header & ONLY_REGISTER else 16)
+    for _ in range(cursor.varint()):
         flags = cursor.byte()
-        for _ in range((flags & ENTRY_FIELDS).bit_count() + (flags & UNTIL_AND_ROLE in ROLES_WITH_WRITTEN)):
+        cursor.varint() if flags & SAME_ORIGIN else cursor.dot()
+        if flags & LIFE_NEAR:
+            cursor.varint()
+            cursor.take(8 if flags & LIFE_OLDER else 0)
+        for _ in range((flags & (HAS_SLOT | HAS_SINCE)).bit_count() + TIMES_BY_ROLE[flags & 7]):
             cursor.varint()
 
 

@@ -34,7 +34,7 @@ class Cluster:
         sender, receiver = self.draw.sample(self.replicas, 2)
         own = [each for each in sender.updates if each.region == sender.region and each not in receiver.updates]
         for update in sorted(own, key=lambda each: each.time)[: self.draw.choice((0, 1, 2, 99))]:
-            if not update.replaces | update.joins | set(update.empties) <= receiver.updates:
+            if not update.replaces <= {entry for each in receiver.updates for entry in each.adds}:
                 break
             receiver.updates.add(update)
 
@@ -46,7 +46,7 @@ class Cluster:
             yield self.draw.choice(self.replicas)
 
     def merged(self, later_ms):
-        return View(set().union(*(each.updates for each in self.replicas)), self.now_ms + later_ms).collect()
+        return View(set().union(*(each.updates for each in self.replicas)), self.now_ms + later_ms)
 
 
 def limiter_ends(cluster, request):
@@ -82,7 +82,7 @@ def permanent_key_stays(cluster, request):
 
 
 def renewed_key_stays(cluster, request):
-    """The first region renews the key in time. Each of the others rewrites it at most once."""
+    """The first region renews the key in time. Each of the others begins at most one lifetime, with a short TTL."""
     first, *others = cluster.replicas
     written = {cluster.run(first, request.format("old"))}
     cluster.run(first, f"pexpire k {WINDOW_MS}")
@@ -96,10 +96,14 @@ def renewed_key_stays(cluster, request):
         starts_anew = all(each.region != replica.region for each in shown)
         if not (starts_anew and replica in rewrote):
             rewrote |= {replica} if starts_anew else set()
-            written.add(cluster.run(replica, request.format(cluster.now_ms)))
-            if not shown and cluster.draw.random() < 0.5:
+            update = cluster.run(replica, request.format(cluster.now_ms))
+            if not shown:
                 cluster.run(replica, f"pexpire k {WINDOW_MS}")
-    return written <= set(cluster.merged(WINDOW_MS).shown) and not cluster.merged(1_000_000).shown
+            elif written >= set(shown):
+                written.add(update)
+            elif update.action == "count":  # the region's total moves with it
+                written -= {each for each in written if each.total == update.total}
+    return written <= set(cluster.merged(WINDOW_MS).shown) and not written & set(cluster.merged(1_000_000).shown)
 
 
 @pytest.mark.slow

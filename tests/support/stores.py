@@ -9,6 +9,7 @@ from typing import Any
 
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.partitions import PartitionSet
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.integrity.log_archive import Replay, read_frames
 from tests.support.native import MemoryFiles
 from tests.support.sampling import sized
@@ -53,6 +54,12 @@ def stream_changes(sender: Database, receiver: Database) -> int:
                 assert pulls < 1000, "the pulled state does not help"
                 receiver.supply_state(need, sender.key_state(need.namespace_key))
     return pulls
+
+
+def hide_ended_lifetimes(store: Database) -> None:
+    """What the timer of a store does when a lifetime ends beside a longer one."""
+    while store.reap_expired(1000, bound=ExpiryBound(0, {})) >= 1000:
+        pass
 
 
 def collect_garbage(*stores: Database) -> None:

@@ -8,7 +8,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, KindFormat, is_summary
 from everwrite.crdt.state cimport Row, head_row
-from everwrite.crdt.ttl.lifetimes cimport EMPTIES_KEY
+from everwrite.crdt.ttl.entries cimport MAY_COALESCE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.util.coding cimport (
@@ -33,7 +33,7 @@ cdef int coalesce_delta(Keyspace keys, Change* change) noexcept nogil:
     cdef size_t start = _find_previous(keys, change, &earlier) if shape else 0
     if not (start and _coalescing_shape(&earlier, True) == shape and _can_share_dot(&earlier, change)):
         return 0
-    _take_dot(change, &earlier)
+    _take_dot(change, &earlier, shape > 0)
     # The join ignores writes that the context covers. It raises the context again.
     head_row(&keys.head, keys.own_origin).context -= 1
     cdef int status = merge_change(keys, change)
@@ -53,7 +53,9 @@ cdef int _coalescing_shape(const Change* change, bint is_earlier) noexcept nogil
     if change.flags or (change.basis and not change.stamp & STAMP_YIELDS) or change.parts.size > COALESCED_BYTES_MAX:
         return 0
     while part_next(&r, &part) == 1:
-        if part.tag == PART_GUARD or (part.tag == PART_LIFETIME and (is_earlier or part.flags == EMPTIES_KEY)):
+        if part.tag == PART_GUARD or (part.tag == PART_LIFETIME and is_earlier):
+            continue
+        if part.tag == PART_LIFETIME and part.flags & MAY_COALESCE and (shape < 0 or reader_left(&r) == 0):
             continue
         if part.tag != PART_ELEMENT or not TRAITS[part.kind].coalesced:
             return 0
@@ -108,14 +110,17 @@ cdef bint _can_share_dot(const Change* earlier, const Change* change) noexcept n
     return True
 
 
-cdef void _take_dot(Change* change, const Change* earlier) noexcept nogil:
+cdef void _take_dot(Change* change, const Change* earlier, bint writes) noexcept nogil:
     """Move a change back to the earlier dot, with the floors of the totals that it begins."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     cdef Row floor
+    cdef const uint8_t* start
     cdef size_t i
     change.dot, change.previous = earlier.dot, earlier.previous
-    while part_next(&r, &part) == 1:
+    while (start := r.at) != NULL and part_next(&r, &part) == 1:
+        if part.tag == PART_LIFETIME and writes:
+            change.parts.size = start - change.parts.data   # the earlier change has the run
         for i in range(part.floor_count):
             floor_at(part.floors, i, &floor)
             if floor.origin == change.dot.origin and floor.floor >= change.dot.timestamp:

@@ -10,6 +10,10 @@ from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport Buffer, Slice
 
 
+cdef enum:
+    ENDING_MARK = 1     # the value of an index entry at which a lifetime ends beside a longer one
+
+
 cdef struct ReapBound:
     # Which expired keys no other replica can still update or extend; see crdt/ttl/expiry_bound.py.
     int64_t before_ms      # the latest expiry time to remove
@@ -39,6 +43,8 @@ cdef int op_reap_some(
     Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor,
     ReapScan scan,
 ) noexcept nogil
+# Have `op_reap` hide the loaded key's lifetime that ends at this time, whatever its bound.
+cdef int note_ending(Keyspace keys, int64_t deadline) noexcept nogil
 # The expiry time of an entry of the expiry index, or 0 for any other entry; and its key.
 cdef int64_t indexed_expiry(Slice stored) noexcept nogil
 cdef Slice indexed_key(Slice stored) noexcept nogil

@@ -8,7 +8,7 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_get
 from everwrite.crdt.ttl.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.state cimport (
-    SPACE_EXPIRY, Kind, TtlEntry, head_deadline, head_hidden_deadline, head_hides_writes, head_kind, head_ttl_dot,
+    ROLE_TICK, SPACE_EXPIRY, Head, Kind, TtlEntry, head_deadline, head_hidden_deadline, head_kind, head_ttl_dot,
     put_expiry_key,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
@@ -16,7 +16,7 @@ from everwrite.types.hashes.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.preloading cimport PRELOAD_POLLS_MAX, PRELOAD_READS_MAX, preload_cleared
 from everwrite.keys.ttl.lifetime_writes cimport (
-    drop_expired_writes, has_other_writers, hides_expired_content, shares_lifetimes,
+    drop_hidden_writes, has_other_writers, hide_ended_lifetimes, hides_expired_content, shares_lifetimes,
 )
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
@@ -31,6 +31,7 @@ cdef enum Reaping:
     FOREIGN_LOOKS = 16           # keys passed over for each that may be removed
     SCAN_WAITING_MAX = 16000     # keys passed over by all steps of a scan
     RESCAN_MS = 1000
+    STALLED_MS = 5000            # a bound that is older waits for a member
     FIELDS_BYTES = 1 << 20       # of one change that removes fields
 
 
@@ -84,9 +85,6 @@ cdef bint _is_stable(Keyspace keys, const ReapBound* bound, Dot ttl) noexcept no
             return False
     for i in range(keys.head.record.count if bound.seen != NULL and not is_field else 0):
         entry = &keys.head.record.entries[i]
-        # Every write renews its run while a creation outlasts a TTL.
-        if entry.is_run and keys.head.lifetime.outlasted:
-            continue
         if not vector_covers(bound.seen, entry.dot.origin, entry.dot.timestamp):
             return False
     return keys.background() != &keys.nothing and (
@@ -172,20 +170,68 @@ cdef bint _may_remove(Keyspace keys, const ReapBound* bound, bint defer_foreign,
     return bound == NULL or _is_stable(keys, bound, ttl)
 
 
-cdef bint _may_drop_hidden(Keyspace keys, const ReapBound* bound, bint defer_foreign, int64_t at_ms) noexcept nogil:
-    """Whether every replica has the updates up to the start of the last lifetime. A busy key is never wholly stable."""
-    cdef uint64_t start = max(keys.head.lifetime.since, keys.head.lifetime.cut)
+cdef int _end_lifetimes(Keyspace keys, const ReapBound* bound, bint defer_foreign) noexcept nogil:
+    """Hide a lifetime of the loaded key that has ended, or remove hidden writes. Returns the work done."""
+    cdef int64_t work = _removal_work(keys), upto_ms = keys.clock.now_ms()
+    cdef const TtlEntry* entry
     cdef size_t i
-    if defer_foreign and _is_deferred(keys, head_ttl_dot(&keys.head), keys.clock.now_ms() - at_ms):
-        return False
-    if bound == NULL:
-        return not has_other_writers(keys)
-    if not head_hides_writes(&keys.head):
-        return _is_stable(keys, bound, head_ttl_dot(&keys.head))
-    for i in range(keys.head.size if bound.seen != NULL else 0):
-        if min(keys.head.rows[i].context, start) > vector_get(bound.seen, keys.head.rows[i].origin):
-            return False
-    return keys.background() != &keys.nothing
+    cdef int status = hide_ended_lifetimes(keys)
+    if status or (defer_foreign and _is_deferred(
+        keys, head_ttl_dot(&keys.head), upto_ms - head_hidden_deadline(&keys.head)
+    )):
+        return <int>work if status > 0 else status
+    if has_other_writers(keys, keys.loaded_key()) if bound == NULL else keys.background() == &keys.nothing:
+        return 0
+    upto_ms = upto_ms if bound == NULL else min(upto_ms, bound.before_ms)
+    # A busy key is never wholly stable. A member that lacks a TTL may still renew its lifetime.
+    for i in range(keys.head.record.count if bound != NULL and bound.seen != NULL else 0):
+        entry = &keys.head.record.entries[i]
+        if entry.role < ROLE_TICK and not vector_covers(bound.seen, entry.dot.origin, entry.dot.timestamp):
+            upto_ms = min(upto_ms, entry.until - 1)
+    status = drop_hidden_writes(keys, upto_ms)
+    return <int>work if status > 0 else status
+
+
+cdef inline bint _is_lifetime_end(const Head* head, int64_t deadline) noexcept nogil:
+    return deadline == (head.lifetime.next_end or head_hidden_deadline(head)) != head_deadline(head)
+
+
+cdef int note_ending(Keyspace keys, int64_t deadline) noexcept nogil:
+    keys.ending_upto = max(keys.ending_upto, deadline)
+    if deadline > indexed_expiry(buffer_slice(&keys.ending_from)):
+        return Status.OK
+    return put_expiry_key(&keys.ending_from, deadline, empty_slice())
+
+
+cdef int _hide_endings(Keyspace keys, int limit, const ReapBound* bound) noexcept nogil:
+    """Go on through the index, up to the present. Returns the number of entries that it passed."""
+    cdef Buffer* cursor = &keys.ending_from
+    cdef int64_t upto = keys.clock.now_ms()
+    cdef int passed = 0
+    cdef Slice stored
+    # The endings from before a restart are not noted. Removal finds them, unless it waits for a member.
+    if bound == NULL or bound.before_ms + STALLED_MS > upto:
+        upto = min(upto, keys.ending_upto)
+    if max(indexed_expiry(buffer_slice(cursor)), keys.first_deadline, 1) > upto:
+        return 0
+    if indexed_expiry(buffer_slice(cursor)) < keys.first_deadline or cursor.size == 0:
+        if put_expiry_key(cursor, keys.first_deadline, empty_slice()):
+            return Status.ERR_MEMORY
+    cdef LsmIterator* it = expiry_iterator(keys)
+    cdef int status = Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, buffer_slice(cursor))
+    while status > 0 and 0 < indexed_expiry(stored := keys.lsm.key(it)) <= upto:
+        cursor.size = 0
+        if (status := put_bytes(cursor, stored.data, stored.size)) or passed >= limit:
+            break
+        if keys.lsm.value(it).size == 8 and load_u64(keys.lsm.value(it).data) == ENDING_MARK:
+            status = min(keys.begin(indexed_key(buffer_slice(cursor))), 0) or hide_ended_lifetimes(keys)
+        passed += 1
+        status = keys.lsm.next(it) if status >= 0 else status
+    if it != NULL:
+        keys.lsm.iterator_free(it)
+    if status >= 0 and passed < limit:
+        status = put_expiry_key(cursor, upto + 1, empty_slice())
+    return status if status < 0 else passed
 
 
 cdef int64_t _removal_work(Keyspace keys) noexcept nogil:
@@ -268,6 +314,10 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     cdef int status
     if keys.errors.failed:
         return Status.ERR_FAILED
+    cdef uint64_t changes = keys.local_changes
+    if (status := _hide_endings(keys, limit, bound)) < 0 or status >= limit:
+        return status
+    removed = <int>(keys.local_changes - changes)
     it = expiry_iterator(keys)
     if it == NULL:
         return Status.ERR_MEMORY
@@ -311,10 +361,9 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
             status = keys.begin(indexed_key(buffer_slice(&due)))
         if status < 0:
             break
-        if head_deadline(&keys.head) != deadline and head_hidden_deadline(&keys.head) == deadline:
-            if _may_drop_hidden(keys, bound, defer_foreign, deadline):
-                removed += <int>_removal_work(keys)
-                status = drop_expired_writes(keys)
+        if _is_lifetime_end(&keys.head, deadline):
+            status = _end_lifetimes(keys, bound, defer_foreign)
+            removed += max(status, 0)
             hidden += removed == removed_before
             # Either the key still waits, or its other index entries are new to this iterator.
             next_look, first_left = min(next_look, now + RESCAN_MS), min(first_left, deadline)
@@ -396,9 +445,8 @@ cdef int op_reap_some(
                     if not keys.expired or not _is_stable(keys, bound, head_ttl_dot(&keys.head)):
                         break
                     status = _remove_any_size(keys, indexed_key(buffer_slice(cursor)), True)
-            elif status >= 0 and head_hidden_deadline(&keys.head) == deadline:
-                if _may_drop_hidden(keys, bound, True, deadline):
-                    status = drop_expired_writes(keys)
+            elif status >= 0 and _is_lifetime_end(&keys.head, deadline):
+                status = _end_lifetimes(keys, bound, True)
             elif status >= 0 and keys.head.field_deadline == deadline:
                 status = _remove_fields(keys, before, limit, bound, True, &retry_ms)
                 if status > 0:

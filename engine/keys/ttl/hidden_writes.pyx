@@ -1,32 +1,35 @@
 """Hiding and revealing the elements of ended lifetimes; see hidden_writes.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.string cimport memset
+from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, PART_ELEMENT, PART_FLOORS, Change, Part, part_next, put_clear, put_element_reset, put_floor_list,
     put_register_end,
 )
-from everwrite.crdt.clock cimport Dot, Vector, vector_free, vector_init, vector_raise
+from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport join_rows, keep_total
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
 from everwrite.crdt.state cimport (
-    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING, ContextWalk, Element, ElementDot, Head,
-    Row, context_next, context_walk, earlier_total, element_add_dot, element_clear, element_decode, element_encode,
-    element_free, element_has_increments, element_init, head_count, head_find, head_is_fold, head_live_kinds, rows_find,
+    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING, Element, ElementDot, Head, Row,
+    earlier_total, element_add_dot, element_clear, element_decode, element_encode, element_free, element_has_increments,
+    element_init, element_live, head_count, head_find, rows_find,
 )
-from everwrite.crdt.ttl.lifetimes cimport outlasted_upto
+from everwrite.crdt.ttl.lifetimes cimport is_hidden_total, is_hidden_write
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
+from everwrite.keys.deltas cimport put_element
 from everwrite.keys.elements cimport merge_element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, load_u64_big, put_bytes, put_u8, reader_of,
-    slice_equal, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64_big, put_bytes, put_u8,
+    reader_of, slice_equal, slice_of,
 )
 from everwrite.util.status cimport Status
+
+cdef enum:
+    NAMED_REMOVALS_BYTES = 64 << 10
 
 
 cdef inline bint _can_hide(int kind) noexcept nogil:
@@ -70,6 +73,13 @@ cdef struct Splitter:
 
 cdef inline Slice _own_name(Slice hidden_name) noexcept nogil:
     return slice_of(hidden_name.data + 1, hidden_name.size - 1)
+
+
+cdef inline Dot _lifetime_dot(Slice hidden_name, const ElementDot* write) noexcept nogil:
+    """The dot by which a write belongs to a lifetime. An amount goes with its bounded counter's creation."""
+    if TRAITS[hidden_name.data[0]].rights and hidden_name.size > CREATION_NAME:
+        return Dot(load_u64_big(hidden_name.data + 1), load_u64_big(hidden_name.data + 9))
+    return write.dot
 
 
 cdef void _splitter_init(Splitter* splitter) noexcept nogil:
@@ -129,24 +139,21 @@ cdef int _gather_side(Keyspace keys, int kind, Slice name, Buffer* stored, Eleme
     return status
 
 
-cdef int _store_side(Keyspace keys, const Splitter* splitter, uint64_t cut, bint hidden) noexcept nogil:
+cdef int _store_side(Keyspace keys, const Splitter* splitter, const Head* rule, bint hidden) noexcept nogil:
     cdef Slice name = buffer_slice(&splitter.name)
     cdef int kind = name.data[0], status = Status.OK
     cdef Element* side = &keys.their_element
     cdef const ElementDot* write
     cdef const Row* row
-    cdef uint64_t timestamp
     cdef size_t i
     element_clear(side)
     for i in range(splitter.whole.size):
-        write, timestamp = &splitter.whole.dots[i], splitter.whole.dots[i].dot.timestamp
-        if TRAITS[kind].rights and name.size > CREATION_NAME:
-            timestamp = load_u64_big(name.data + 9)     # an amount goes with the counter's creation
-        if (timestamp < cut) == hidden:
+        write = &splitter.whole.dots[i]
+        if (rule != NULL and is_hidden_write(rule, _lifetime_dot(name, write))) == hidden:
             status = status or element_add_dot(side, write.dot, write.value, write.yields)
     for i in range(splitter.whole.row_count):
         row = &splitter.whole.rows[i]
-        if (row.floor < row.counter < cut) == hidden:
+        if (rule != NULL and is_hidden_total(rule, splitter.whole.rows, splitter.whole.row_count, row)) == hidden:
             status = status or _add_row(side, row)
         elif not hidden and side.row_count and side.rows[side.row_count - 1].origin == row.origin:
             status = status or _add_floor_of_earlier(side, row)
@@ -160,8 +167,8 @@ cdef int _store_side(Keyspace keys, const Splitter* splitter, uint64_t cut, bint
     return status if status < 0 else min(merge_element(keys, kind, status == 1, NULL), 0)
 
 
-cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name, uint64_t cut) noexcept nogil:
-    """Put each write of an element on its side of the cut."""
+cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name, const Head* rule) noexcept nogil:
+    """Put each write of an element on its side."""
     splitter.name.size = 0
     if put_u8(&splitter.name, <uint8_t>kind) or put_bytes(&splitter.name, name.data, name.size):
         return Status.ERR_MEMORY
@@ -170,11 +177,11 @@ cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name,
     return (
         _gather_side(keys, kind, _own_name(name), &splitter.shown, &splitter.whole)
         or _gather_side(keys, KIND_HIDDEN, name, &splitter.hidden, &splitter.whole)
-        or _store_side(keys, splitter, cut, True) or _store_side(keys, splitter, cut, False)
+        or _store_side(keys, splitter, rule, True) or _store_side(keys, splitter, rule, False)
     )
 
 
-cdef int _split_kind(Keyspace keys, int kind, uint64_t cut) noexcept nogil:
+cdef int _split_kind(Keyspace keys, int kind, const Head* rule) noexcept nogil:
     cdef Splitter splitter
     cdef Walk walk
     cdef Slice name
@@ -184,27 +191,27 @@ cdef int _split_kind(Keyspace keys, int kind, uint64_t cut) noexcept nogil:
     cdef int status = keys.walk_elements(kind, &walk)
     while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
         if kind == KIND_HIDDEN:
-            status = _split_element(keys, &splitter, name.data[0], _own_name(name), cut)
+            status = _split_element(keys, &splitter, name.data[0], _own_name(name), rule)
         else:
-            status = _split_element(keys, &splitter, kind, name, cut)
+            status = _split_element(keys, &splitter, kind, name, rule)
     walk_free(&walk, keys.lsm)
     _splitter_free(&splitter)
     return status
 
 
-cdef int hide_writes(Keyspace keys, uint64_t cut) noexcept nogil:
+cdef int hide_writes(Keyspace keys, const Head* rule) noexcept nogil:
     cdef int kind, status = Status.OK
-    for kind in range(KIND_SET, KIND_LAST + 1 if cut and keys.head.collection_count else KIND_SET):
+    for kind in range(KIND_SET, KIND_LAST + 1 if rule.lifetime.first_ended else KIND_SET):
         if _can_hide(kind):
-            status = status or _split_kind(keys, kind, cut)
+            status = status or _split_kind(keys, kind, rule)
     return status
 
 
-cdef int reveal_writes(Keyspace keys, uint64_t cut) noexcept nogil:
-    return _split_kind(keys, KIND_HIDDEN, cut)
+cdef int reveal_writes(Keyspace keys, const Head* rule) noexcept nogil:
+    return _split_kind(keys, KIND_HIDDEN, rule)
 
 
-cdef int split_named(Keyspace keys, const Change* change, uint64_t cut, bint only_joined) noexcept nogil:
+cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint only_joined) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef Splitter splitter
     cdef Part part
@@ -214,78 +221,68 @@ cdef int split_named(Keyspace keys, const Change* change, uint64_t cut, bint onl
         if part.tag != PART_ELEMENT:
             continue
         if part.dot_count or part.floor_count or part.flags & ELEMENT_TOTAL or not only_joined:
-            status = _split_element(keys, &splitter, part.kind, part.name, cut)
+            status = _split_element(keys, &splitter, part.kind, part.name, rule)
     _splitter_free(&splitter)
     return status
 
 
 cdef int align_with_state(Keyspace keys) noexcept nogil:
-    cdef uint64_t cut = keys.theirs.lifetime.cut
-    if cut < keys.head.lifetime.cut:
-        return reveal_writes(keys, cut)
-    return hide_writes(keys, cut) if cut > keys.head.lifetime.cut and head_count(&keys.theirs, KIND_HIDDEN) else 0
+    cdef const Head* theirs = &keys.theirs
+    return reveal_writes(keys, theirs) or (hide_writes(keys, theirs) if head_count(theirs, KIND_HIDDEN) else 0)
 
 
-cdef inline bint _is_ended_total(const Head* head, const Row* row, uint64_t upto) noexcept nogil:
-    return row.floor < row.counter <= (upto or outlasted_upto(head, row.origin))
-
-
-cdef int _put_resets(Keyspace keys, int mask, uint64_t upto) noexcept nogil:
-    """The floors of the string and of these kinds, for the increments up to a timestamp; 0: for the outlasted ones."""
-    cdef Element* element = &keys.element
-    cdef Walk walk
-    cdef Slice name
+cdef int put_hidden_string(Keyspace keys, bint with_register) noexcept nogil:
+    cdef const Head* head = &keys.head
     cdef Row row
     cdef size_t i
-    cdef int kind, status = Status.OK
-    for i in range(keys.head.size):
-        row = keys.head.rows[i]
-        row.is_hidden = False
-        if _is_ended_total(&keys.head, &row, upto):
+    cdef int status = put_register_end(&keys.delta, head) if with_register and head.hides_register else Status.OK
+    for i in range(head.size):
+        if head.rows[i].is_hidden:
+            row = head.rows[i]
+            row.is_hidden = False
             status = status or put_u8(&keys.delta, PART_FLOORS) or put_floor_list(&keys.delta, &row, 1)
-    for kind in range(KIND_SET, KIND_LAST + 1):
-        if status or not (mask >> kind & 1 and TRAITS[kind].counters):
-            continue
-        status = keys.walk_elements(kind, &walk)
-        walk.now_ms = live_elements_view(kind)
-        while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
-            status = walk_element(&walk, keys.lsm, element)
-            for i in range(element.row_count):
-                element.rows[i].is_hidden = not _is_ended_total(&keys.head, &element.rows[i], upto)
-            if status or not element_has_increments(element):
-                continue
-            if kind == KIND_HIDDEN:
-                status = put_element_reset(&keys.delta, name.data[0], _own_name(name), element)
-            else:
-                status = put_element_reset(&keys.delta, kind, name, element)
-        walk_free(&walk, keys.lsm)
     return status
 
 
-cdef int put_hidden_removals(Keyspace keys) noexcept nogil:
-    cdef uint64_t upto = keys.head.lifetime.cut - 1
-    cdef int mask = 1 << KIND_HIDDEN if head_count(&keys.head, KIND_HIDDEN) else 0
-    cdef int status = _put_resets(keys, mask, upto)
-    return status if status or not mask else put_clear(&keys.delta, mask, &keys.head, keys.background(), upto)
+cdef bint _keep_cut_writes(const Head* head, Element* element, Slice name) noexcept nogil:
+    """Leave in a hidden element only the writes and live totals before their run's cut. Returns whether any is."""
+    cdef size_t i, kept = 0
+    for i in range(element.size):
+        if is_hidden_write(head, _lifetime_dot(name, &element.dots[i])):
+            element.dots[kept] = element.dots[i]
+            kept += 1
+    element.size = kept
+    for i in range(element.row_count):
+        element.rows[i].is_hidden = not is_hidden_total(head, element.rows, element.row_count, &element.rows[i])
+    return element_live(element)
 
 
-cdef int put_outlasted_removals(Keyspace keys) noexcept nogil:
-    cdef const Head* head = &keys.head
-    cdef int mask = head_live_kinds(head), status = _put_resets(keys, mask, 0)
-    cdef ContextWalk walk = context_walk(head, keys.background())
-    cdef Vector ended
-    cdef Head nothing
-    cdef Dot seen
-    cdef uint64_t upto
-    memset(&nothing, 0, sizeof(Head))
-    vector_init(&ended)
-    while context_next(&walk, &seen):
-        if upto := min(seen.timestamp, outlasted_upto(head, seen.origin)):
-            status = status or min(vector_raise(&ended, seen.origin, upto), 0)
-    # A fold may include bits that stay.
-    if head.has_register and not (head.tombstone or head_is_fold(head)):
-        if head.dot.timestamp <= outlasted_upto(head, head.dot.origin):
-            status = status or put_register_end(&keys.delta, head)
-    status = status if status or not mask else put_clear(&keys.delta, mask, &nothing, &ended)
-    vector_free(&ended)
+cdef int _put_hidden_elements(Keyspace keys, bint by_name) noexcept nogil:
+    cdef size_t bytes_max = keys.delta.size + NAMED_REMOVALS_BYTES
+    cdef Walk walk
+    cdef Slice name
+    if not head_count(&keys.head, KIND_HIDDEN):
+        return 0
+    cdef int status = keys.walk_elements(KIND_HIDDEN, &walk)
+    walk.now_ms = live_elements_view(KIND_HIDDEN)
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        if by_name and keys.delta.size > bytes_max:
+            break
+        status = walk_element(&walk, keys.lsm, &keys.element)
+        if status == Status.OK and by_name and _keep_cut_writes(&keys.head, &keys.element, name):
+            status = put_element(keys, name.data[0], _own_name(name), 0, empty_slice(), 0, True)
+        elif status == Status.OK and not by_name and element_has_increments(&keys.element):
+            status = put_element_reset(&keys.delta, name.data[0], _own_name(name), &keys.element)
+    walk_free(&walk, keys.lsm)
     return status
+
+
+cdef int put_cut_elements(Keyspace keys) noexcept nogil:
+    return _put_hidden_elements(keys, True)
+
+
+cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil:
+    cdef int status = put_hidden_string(keys, with_register) or _put_hidden_elements(keys, False)
+    if status or not head_count(&keys.head, KIND_HIDDEN):
+        return status
+    return put_clear(&keys.delta, 1 << KIND_HIDDEN, &keys.head, keys.background())

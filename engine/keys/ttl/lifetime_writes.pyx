@@ -1,43 +1,41 @@
-"""Deriving the TTL entry of a local update; see lifetime_writes.pxd."""
+"""Deriving the lifetime entries of a local update; see lifetime_writes.pxd."""
 
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY,
-    PART_FLOORS, PART_GUARD, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change,
-    Part, part_next, put_dot, put_lifetime_part, put_register_end,
+    PART_FLOORS, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part,
+    part_next,
 )
-from everwrite.crdt.clock cimport Dot, vector_covers
-from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.kind_traits cimport TRAITS, element_counts
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_STRING, SPACE_USER, TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_context,
-    head_count, head_deadline, head_evicted, head_hides_writes, head_kind, register_deadline, row_live, rows_find,
+    KIND_STRING, ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_TICK, ROLE_TTL, SPACE_USER, TTL_EVICTED,
+    YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_count, head_deadline, head_evicted, head_hides_writes,
+    head_is_fold, head_kind, register_deadline, rows_find,
 )
+from everwrite.crdt.ttl.entries cimport ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE
 from everwrite.crdt.ttl.lifetimes cimport (
-    ADDS_ENTRY, BEGINS_VALUE, DROPS_HIDDEN, EMPTIES_KEY, KEEPS_TTL, REPLACES_ENTRIES, birth_of_value, has_creation_at,
-    newest_added, timestamp_at,
+    cut_of_run, hide_string, is_same_store, is_ttl_of, newest_added, register_run, remaining_run, timestamp_at,
 )
-from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.conflicts cimport kinds_alive
-from everwrite.keys.delete_wins cimport stamp_basis
-from everwrite.keys.deltas cimport delta_begin, delta_end, takes_updates
+from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.hidden_writes cimport put_hidden_removals, put_outlasted_removals
-from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_slice, get_u8, put_u8, reader_of, slice_equal
+from everwrite.keys.ttl.hidden_writes cimport put_cut_elements, put_hidden_removals, put_hidden_string
+from everwrite.keys.ttl.record_edits cimport (
+    RecordEdit, add_entry, begin_edit, drop_unused_entries, is_stable_dot, end_edit, replace_all, seal_runs,
+)
+from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, reader_of, slice_equal
 from everwrite.util.status cimport Status
 
 cdef enum:
     EXPIRY_PART_BYTES = 9
-    DATED_ELEMENTS_MAX = 32     # a larger collection counts as older than any TTL
     EMPTYING_REMOVALS_MAX = 64  # a change with more does not count as emptying the key
 
 
 cdef struct Intent:
     # What the other parts of a delta do.
-    Dot dot
     bint sets               # the register, as SET does
     bint folds              # bit writes into the register
     bint deletes
@@ -45,7 +43,7 @@ cdef struct Intent:
     bint writes             # an element
     bint counts             # it increments the string or an element
     bint removes
-    bint sets_sibling
+    bint nests              # it writes a document
     bint ends_ttl
     bint gives_ttl
     bint evicts
@@ -53,35 +51,22 @@ cdef struct Intent:
     int64_t deadline        # that it gives; 0: none
 
 
-cdef struct LifetimePlan:
-    int actions             # each a `LifetimeAction`
-    bint lists_entries      # it replaces the entries of other origins, too
-    bint removes_hidden
-    Dot joined              # the creation that its run joins, and must not overtake
-    uint64_t born
-    TtlEntry entry
-
-
 cdef inline bint _is_node(Keyspace keys) noexcept nogil:
     return keys.region_count != 0 or keys.has_other_regions
 
 
-cdef bint _has_other_writers_of(Keyspace keys, Slice key) noexcept nogil:
+cdef bint has_other_writers(Keyspace keys, Slice key) noexcept nogil:
     cdef size_t i
     if _is_node(keys):
         return keys.is_shared(key)
     for i in range(keys.applied.size):
-        if keys.applied.dots[i].origin >> 16 != keys.own_origin >> 16:
+        if not is_same_store(keys.applied.dots[i].origin, keys.own_origin):
             return True
     return False
 
 
-cdef bint has_other_writers(Keyspace keys) noexcept nogil:
-    return _has_other_writers_of(keys, keys.loaded_key())
-
-
 cdef bint shares_lifetimes(Keyspace keys, Slice key) noexcept nogil:
-    return keys.writes_lifetimes and _has_other_writers_of(keys, key)
+    return keys.writes_lifetimes and has_other_writers(keys, key)
 
 
 cdef inline bint _may_get_other_writers(Keyspace keys) noexcept nogil:
@@ -105,9 +90,9 @@ cdef bint hides_expired_content(Keyspace keys) noexcept nogil:
     # writes only at some replicas.
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
     if own != NULL and own.basis & YIELD_MARK and keys.yields_in(keys.loaded_key()):
-        if not _is_stable_dot(keys, Dot(own.origin, own.context)):
+        if not is_stable_dot(keys, Dot(own.origin, own.context)):
             return False
-    return _writes_entries(keys) and has_other_writers(keys)
+    return _writes_entries(keys) and has_other_writers(keys, keys.loaded_key())
 
 
 cdef inline bint _may_end_with_ttl(const Change* change) noexcept nogil:
@@ -125,19 +110,18 @@ cdef inline bint _only_writes_elements(const Change* change) noexcept nogil:
     return get_u8(&r) & ELEMENT_WRITE
 
 
-cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
+cdef void _read_intent(const Head* head, const Change* change, Intent* intent) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     memset(intent, 0, sizeof(Intent))
-    intent.dot = change.dot
-    intent.writes = _only_writes_elements(change)
+    intent.writes = not head.lifetime.first_ended and _only_writes_elements(change)
     if intent.writes:
         return
     while part_next(&r, &part) == 1:
         if part.tag == PART_ELEMENT:
             intent.counts |= part.flags & ELEMENT_TOTAL != 0
             intent.writes |= part.flags & ELEMENT_WRITE != 0
-            intent.sets_sibling |= part.flags != 0 and TRAITS[part.kind].replaced
+            intent.nests |= TRAITS[part.kind].nested
         elif part.tag == PART_COUNTER:
             intent.counts = True
         elif part.tag == PART_EXPIRY:
@@ -149,40 +133,6 @@ cdef void _read_intent(const Change* change, Intent* intent) noexcept nogil:
         intent.replaces |= part.tag == PART_REPLACEMENT
         intent.ends_ttl |= part.tag == PART_DEADLINE_OVER
         intent.is_finished |= part.tag == PART_LIFETIME
-
-
-cdef inline bint _is_stable_dot(Keyspace keys, Dot dot) noexcept nogil:
-    return vector_covers(keys.key_horizon(), dot.origin, dot.timestamp)
-
-
-cdef uint64_t _newest_unstable_update(Keyspace keys) noexcept nogil:
-    cdef uint64_t newest = 0
-    cdef size_t i
-    for i in range(keys.head.size):
-        if not _is_stable_dot(keys, Dot(keys.head.rows[i].origin, keys.head.rows[i].context)):
-            newest = max(newest, keys.head.rows[i].context)
-    return newest
-
-
-cdef bint _has_unstable_writes(Keyspace keys) noexcept nogil:
-    """Whether other stores may lack an update of the key by this origin that did not just set the TTL."""
-    cdef uint64_t updated = head_context(&keys.head, keys.own_origin)
-    cdef const TtlEntry* entry
-    cdef size_t i
-    for i in range(keys.head.record.count):
-        entry = &keys.head.record.entries[i]
-        if entry.dot.origin == keys.own_origin and entry.dot.timestamp == updated:
-            if entry.until and not entry.follows_writes:
-                return False
-    return not _is_stable_dot(keys, Dot(keys.own_origin, updated))
-
-
-cdef bint _has_creation(const Head* head) noexcept nogil:
-    cdef size_t i
-    for i in range(head.record.count):
-        if head.record.entries[i].is_creation:
-            return True
-    return False
 
 
 cdef bint _empties_key(const Head* head, const Change* change) noexcept nogil:
@@ -203,368 +153,336 @@ cdef bint _empties_key(const Head* head, const Change* change) noexcept nogil:
     return 0 < distinct == head_count(head, kind) and kinds_alive(head) == 1
 
 
-cdef size_t _count_foreign_entries(Keyspace keys) noexcept nogil:
-    cdef size_t i, count = 0
+cdef inline bint _has_set_value(const Head* head) noexcept nogil:
+    return head.has_register and not (head.tombstone or head_is_fold(head))
+
+
+cdef inline Dot _current_life(const Head* head, const RecordEdit* edit) noexcept nogil:
+    return remaining_run(head).life if remaining_run(head).life.timestamp else Dot(0, edit.stable)
+
+
+cdef inline bint _is_live(const Head* head, const RecordEdit* edit, int64_t deadline) noexcept nogil:
+    """The wall clock says that the key lives. Whether a shorter lifetime does, the update's timestamp decides."""
+    return deadline > edit.now_ms or deadline >= head.lifetime.ends
+
+
+cdef bint _is_settled(Keyspace keys) noexcept nogil:
+    """Whether all members know the key's lifetimes, and nothing of an ended one is left."""
+    cdef const Head* head = &keys.head
+    cdef size_t i
+    for i in range(head.record.count + DERIVED_ENTRIES):
+        if head.record.entries[i].role >= ROLE_RUN and not is_stable_dot(keys, head.record.entries[i].life):
+            return False
+    return not (head.lifetime.has_ended_run or head_hides_writes(head))
+
+
+cdef bint _has_unstable_updates(Keyspace keys) noexcept nogil:
+    cdef size_t i
+    for i in range(keys.head.size):
+        if not is_stable_dot(keys, Dot(keys.head.rows[i].origin, keys.head.rows[i].context)):
+            return True
+    return False
+
+
+cdef void _claim(Keyspace keys, RecordEdit* edit, Dot life, uint64_t end, int64_t deadline) noexcept nogil:
+    """Assign the writes without a run before `end` to a lifetime, or they would join a newer one."""
+    cdef uint64_t since = 0
+    cdef TtlEntry* claim
+    cdef size_t i
+    # Another replica may have collected an earlier claim, unless that has never been live.
     for i in range(keys.head.record.count):
-        count += keys.head.record.entries[i].dot.origin != keys.own_origin
-    return count
+        claim = &keys.head.record.entries[i]
+        if claim.role == ROLE_CLAIM and timestamp_at(claim.deadline) <= claim.dot.timestamp and not claim.is_replaced:
+            since = max(since, claim.upto + 1)
+    if since < end:
+        claim = add_entry(keys, edit, ROLE_CLAIM, life, deadline)
+        claim.since, claim.upto = since, min(end - 1, edit.dot.timestamp)
+        seal_runs(keys, edit, ROLE_CLAIM)
 
 
-cdef uint64_t _oldest_in(const Row* rows, size_t size, uint64_t oldest) noexcept nogil:
-    cdef size_t i
-    for i in range(size):
-        oldest = min(oldest, rows[i].counter) if row_live(&rows[i]) else oldest
-    return oldest
-
-
-cdef uint64_t _oldest_write(Keyspace keys) noexcept nogil:
-    """The timestamp since which the key is known to exist. Too low a one only keeps more, so errors give 1."""
+cdef void _renew(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t until) noexcept nogil:
+    """Replace the TTLs of a lifetime."""
     cdef const Head* head = &keys.head
-    cdef uint64_t oldest = head.dot.timestamp if head.has_register and not head.tombstone else UINT64_MAX
-    cdef int _n, kind = head_kind(head)
-    cdef Walk walk
-    cdef Slice name
+    cdef uint64_t since = UINT64_MAX, late = 0
+    cdef TtlEntry* ttl
     cdef size_t i
-    oldest = _oldest_in(head.rows, head.size, oldest)
-    kind = KIND_BITS if kind == KIND_STRING else kind
-    if not 0 < head_count(head, kind) <= DATED_ELEMENTS_MAX:
-        return 1 if head_count(head, kind) else oldest
-    cdef int status = keys.walk_elements(kind, &walk)
-    walk.now_ms = live_elements_view(kind)
-    for _n in range(DATED_ELEMENTS_MAX):
-        if status < 0 or (status := walk_next(&walk, keys.lsm, &name)) <= 0:
-            break
-        status = walk_element(&walk, keys.lsm, &keys.element)
-        oldest = _oldest_in(keys.element.rows, keys.element.row_count, oldest)
-        for i in range(keys.element.size):
-            oldest = min(oldest, keys.element.dots[i].dot.timestamp)
-    walk_free(&walk, keys.lsm)
-    return 1 if status < 0 else oldest
+    for i in range(head.record.count + 1):
+        ttl = &head.record.entries[i]
+        if is_ttl_of(ttl, life):
+            since = min(since, ttl.since) if _is_live(head, edit, ttl.until) else since
+            late, ttl.is_replaced = max(late, timestamp_at(ttl.until), ttl.dot.timestamp + 1), True
+            life = Dot(0, max(life.timestamp, ttl.life.timestamp)) if ttl.life.origin == 0 else life
+    for i in range(keys.theirs.record.count):
+        ttl = &keys.theirs.record.entries[i]
+        if is_ttl_of(ttl, life) and (life.origin or ttl.life.origin == 0) and life.timestamp <= ttl.life.timestamp:
+            return
+    since = min(since, late)
+    # Once all earlier writes have arrived and are removed, nothing needs to stay hidden.
+    if not head.lifetime.first_ended or (since <= edit.stable and not head_hides_writes(head)):
+        since = 0
+    add_entry(keys, edit, role, life, until).since = since
 
 
-cdef uint64_t _cut_of_expired(const Head* head, uint64_t timestamp) noexcept nogil:
-    """The cut that hides all of an expired key. A clock that is ahead may have dated some writes after the deadline."""
-    cdef uint64_t newest = max(newest_added(head).timestamp, 0 if head.tombstone else head.dot.timestamp)
-    return min(max(timestamp_at(head_deadline(head)), newest + 1), timestamp)
-
-
-cdef void _plan_ttl(Keyspace keys, int64_t deadline, LifetimePlan* plan) noexcept nogil:
-    """Give the current lifetime a deadline; 0: none."""
-    cdef const Lifetime* life = &keys.head.lifetime
-    cdef int64_t before = head_deadline(&keys.head)
-    cdef const TtlEntry* entry
+cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role) noexcept nogil:
+    """Give all live lifetimes a deadline; 0: none."""
+    cdef const Head* head = &keys.head
+    cdef int64_t until = deadline or INT64_MAX
+    cdef Dot life = _current_life(head, edit)
+    cdef bint is_settled = not head.lifetime.first_ended and _is_settled(keys)
+    cdef TtlEntry* run
     cdef size_t i
-    plan.actions |= REPLACES_ENTRIES | ADDS_ENTRY
-    plan.entry.until = deadline or INT64_MAX
-    if not _may_get_other_writers(keys):
-        plan.actions &= ~ADDS_ENTRY if deadline == 0 and life.cut == 0 else -1
+    if not (_may_get_other_writers(keys) or head_hides_writes(head)):
+        replace_all(keys, ALL_ROLES)
+        if deadline:
+            add_entry(keys, edit, role, Dot(0, edit.dot.timestamp), until)
         return
-    plan.entry.since = min(life.since or _oldest_write(keys), plan.entry.since)
-    plan.entry.follows_writes = _has_unstable_writes(keys)
-    for i in range(keys.head.record.count if deadline else 0):
-        entry = &keys.head.record.entries[i]
-        if entry.is_first or (entry.is_creation and entry.dot.origin != keys.own_origin):
-            plan.entry.is_first |= not _is_stable_dot(keys, entry.dot)
-    # Whoever misses this entry may go on writing under the longer TTL.
-    if max(before, life.spare) > plan.entry.until:
-        plan.entry.spare = max(before, life.spare)
+    # Another store's horizon may be ahead.
+    for i in range(head.record.count + DERIVED_ENTRIES if is_settled else 0):
+        if head.record.entries[i].role >= ROLE_RUN:
+            life = Dot(0, max(life.timestamp, edit.stable, head.record.entries[i].life.timestamp))
+    _renew(keys, edit, role, life, until)
+    for i in range(head.record.count):
+        run = &head.record.entries[i]
+        if run.role >= ROLE_RUN and is_settled:
+            run.is_replaced |= is_stable_dot(keys, run.dot)
+        elif run.role >= ROLE_RUN and run.has_content and run.life.timestamp and _is_live(head, edit, run.deadline):
+            _renew(keys, edit, role, run.life, until)
+    # Also if the register has a run, which another replica may have collected.
+    run = register_run(head)
+    if _has_set_value(head) and (run.role != ROLE_RUN or _is_live(head, edit, run.deadline)):
+        _renew(keys, edit, role, head.dot, until)
+    if is_settled and deadline and not head_deadline(head) and _has_unstable_updates(keys):
+        if has_other_writers(keys, keys.loaded_key()):
+            _claim(keys, edit, life, edit.dot.timestamp, deadline)
 
 
-cdef void _plan_value(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
-    """A SET or a replacement, whose TTL is its own."""
-    cdef const Head* head = &keys.head
-    cdef bint is_shared = _may_get_other_writers(keys)
-    plan.removes_hidden = True
-    # Consensus has ordered a SERIAL write after all older TTLs, seen or not.
-    cdef bint may_keep = intent.sets and not (keys.expired or keys.is_serial)
-    if may_keep and intent.deadline and intent.deadline == head_deadline(head):
-        _plan_ttl(keys, intent.deadline, plan)
-        if is_shared:
-            plan.actions |= KEEPS_TTL
-            plan.born = birth_of_value(head)
-        return
-    # A plain SET makes other TTLs stale without naming them, so it does not wait for a third region's log.
-    plan.lists_entries = not is_shared or intent.replaces or keys.yields_in(keys.loaded_key()) or _has_creation(head)
-    plan.entry.until, plan.entry.cut = intent.deadline, 0
-    if keys.expired and takes_updates(keys) and has_other_writers(keys):
-        plan.entry.cut = _cut_of_expired(head, intent.dot.timestamp)
-    plan.actions = REPLACES_ENTRIES * (head_deadline(head) != 0 or head.record.count != 0)
-    if plan.entry.until or plan.entry.cut:
-        plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
-    if is_shared and (plan.actions & ADDS_ENTRY or _count_foreign_entries(keys) or intent.replaces):
-        plan.actions |= BEGINS_VALUE
-        plan.entry.basis = plan.entry.dot.timestamp     # the merge replaces it, so it need not be sent
+cdef void _end_runs(Keyspace keys, RecordEdit* edit, bint keeps_ended) noexcept nogil:
+    """The key is empty or has expired. An ended claim also stays for the writes that have yet to arrive."""
+    cdef TtlEntry* run
+    cdef size_t i
+    for i in range(keys.head.record.count):
+        run = &keys.head.record.entries[i]
+        if run.role >= ROLE_RUN:
+            run.is_replaced = run.deadline > edit.now_ms or run.role == ROLE_OPEN_RUN or not (
+                keeps_ended or (run.role == ROLE_CLAIM and not is_stable_dot(keys, run.dot))
+            )
 
 
-cdef void _plan_start(Keyspace keys, LifetimePlan* plan) noexcept nogil:
-    """Replace the entries of a key without a TTL by one that only keeps its earlier lifetimes hidden."""
-    plan.actions = REPLACES_ENTRIES | ADDS_ENTRY * (plan.entry.cut != 0)
-    plan.entry.since = min(keys.head.lifetime.since, plan.entry.since)
-
-
-cdef void _plan_delete(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
-    if head_deadline(&keys.head):
-        # A delete that repeats the TTL leaves the entries to the updates that survive it.
-        if not intent.gives_ttl and keys.head.has_record:
-            plan.actions = REPLACES_ENTRIES | BEGINS_VALUE * _may_get_other_writers(keys)
-    elif _has_creation(&keys.head):
-        plan.actions = EMPTIES_KEY
-
-
-cdef void _plan_removal(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
-    """The removal of an expired key. Unless it is stable, concurrent updates must end with the key."""
-    plan.actions, plan.removes_hidden = REPLACES_ENTRIES | ADDS_ENTRY, intent.removes
-    plan.entry.is_removal = True
-    if keys.expired and _may_get_other_writers(keys):
-        plan.entry.cut = _cut_of_expired(&keys.head, intent.dot.timestamp)
-
-
-cdef void _plan_creation(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
-    """The first write of a key that is missing, empty or expired."""
-    cdef const Head* head = &keys.head
-    cdef bint has_expired = keys.expired and intent.ends_ttl
-    cdef bint was_removed = head.record.count != 0 and head.record.entries[head.record.count - 1].is_removal
-    # Siblings share one TTL, so one without any must keep the key.
-    plan.entry.until = intent.deadline or (INT64_MAX if intent.sets_sibling and intent.gives_ttl else 0)
-    if has_expired and _may_get_other_writers(keys):
-        plan.entry.cut = _cut_of_expired(head, intent.dot.timestamp)
-    if (head_evicted(head) or not (has_expired and head_kind(head))) and not was_removed and has_other_writers(keys):
-        # A client or an eviction has emptied the key, and a concurrent TTL was meant for the old content.
-        plan.born = _newest_unstable_update(keys)
-    if plan.born:
-        plan.entry.basis, plan.removes_hidden = intent.dot.timestamp, True
-    plan.entry.is_creation = not (plan.entry.until or intent.sets) and _may_get_other_writers(keys)
-    if plan.entry.is_creation and head.size == 0:
-        plan.entry.basis = 0    # it would only repeat the horizon
-    if plan.born or plan.entry.cut or plan.entry.until or plan.entry.is_creation:
-        plan.actions = REPLACES_ENTRIES | ADDS_ENTRY
-    elif head.record.count or intent.ends_ttl:
-        plan.actions = REPLACES_ENTRIES
-
-
-cdef uint64_t _awaited_entry(Keyspace keys, const Intent* intent, uint64_t stable) noexcept nogil:
-    """The timestamp of a creation or TTL that a write builds on, and that a replica may lack; or 0.
-
-    This store has all updates up to `stable`.
-    """
+cdef void _plan_birth(Keyspace keys, RecordEdit* edit, const Intent* intent) noexcept nogil:
+    """A SET, or the first write of a key that is missing, empty or expired."""
     cdef const Head* head = &keys.head
     cdef const Lifetime* life = &head.lifetime
-    cdef const TtlEntry* entry
-    cdef bint outdates
-    cdef size_t i
-    # Every replica gets this origin's own TTL before the write.
-    if life.dot.origin == keys.own_origin and life.deadline and not life.is_late:
-        return 0
-    # A SET creates the key without an entry.
-    cdef bint is_set = head.has_register and not (head.tombstone or head_deadline(head))
-    cdef uint64_t awaited = head.dot.timestamp if is_set and not _is_stable_dot(keys, head.dot) else 0
-    for i in range(head.record.count):
-        entry = &head.record.entries[i]
-        if entry.is_run:
-            # A write must not pass for one of this origin's increments.
-            outdates = intent.writes and entry.dot.origin == keys.own_origin and entry.written != entry.dot.timestamp
-            awaited = max(awaited, entry.since) if entry.since > stable or outdates else awaited
-        elif entry.dot.origin == keys.own_origin and entry.is_creation and (intent.writes or not head.collection_count):
-            continue    # only its increments can end with a TTL that it has missed, and for a string that TTL says so
-        elif (entry.until != 0 if life.deadline else entry.is_creation) and not _is_stable_dot(keys, entry.dot):
-            awaited = max(awaited, entry.dot.timestamp)
-    return awaited
-
-
-cdef void _plan_run(Keyspace keys, const Intent* intent, uint64_t awaited, LifetimePlan* plan) noexcept nogil:
-    cdef const Head* head = &keys.head
-    cdef const TtlEntry* entry
-    cdef const TtlEntry* before = NULL
-    cdef TtlEntry* run = &plan.entry
-    cdef uint64_t own_creation = 0, previous = head_context(head, keys.own_origin)
-    cdef Dot creation = Dot(0, 0)
-    cdef size_t i
-    for i in range(head.record.count):
-        entry = &head.record.entries[i]
-        if entry.is_creation and entry.dot.timestamp > creation.timestamp:
-            creation = entry.dot
-        if entry.dot.origin == keys.own_origin:
-            own_creation = entry.dot.timestamp if entry.is_creation else own_creation
-            before = entry if entry.is_run else before
-    plan.actions, run.is_run, run.spare = ADDS_ENTRY, True, head_deadline(head)
-    run.since, run.cut, run.basis = awaited or creation.timestamp, 0, run.dot.timestamp
-    if not intent.writes:
-        run.written = before.written if before != NULL else previous if 0 < own_creation < previous else 0
-    if run.spare or own_creation or not creation.timestamp:
+    cdef bint is_shared = has_other_writers(keys, keys.loaded_key())
+    cdef bint clears = not is_shared or intent.deletes or intent.nests or (intent.sets and not intent.ends_ttl)
+    cdef bint keeps = not clears and (head_kind(head) or head_hides_writes(head))
+    cdef int64_t ends = head_deadline(head) or life.ends
+    cdef Dot last = _current_life(head, edit)
+    edit.ends_content, edit.ends_register = True, intent.sets or not keeps
+    if clears and head_hides_writes(head):
+        edit.status = put_hidden_removals(keys, not (intent.sets or intent.deletes))
+    if not intent.sets and _may_get_other_writers(keys):
+        add_entry(keys, edit, ROLE_RUN if is_shared else ROLE_OPEN_RUN, edit.dot, 0).upto = (
+            edit.dot.timestamp if is_shared and intent.writes else 0
+        )
+    if intent.deadline:
+        add_entry(keys, edit, ROLE_TTL, edit.dot, intent.deadline)
+    if not is_shared:
+        replace_all(keys, ALL_ROLES)
         return
-    run.cut, run.basis, plan.joined = run.dot.timestamp, creation.timestamp, creation
-    if before != NULL and before.cut and has_creation_at(head, before.basis):
-        run.cut, run.basis, plan.joined = before.cut, before.basis, Dot(0, 0)
-    elif before != NULL and before.cut and not head.lifetime.outlasted:
-        run.cut = before.cut
+    replace_all(keys, 1 << ROLE_TICK)
+    _end_runs(keys, edit, keeps)
+    seal_runs(keys, edit, ROLE_RUN)
+    if ends <= edit.now_ms and (keeps or (dot_compare(life.dot, last) and not is_stable_dot(keys, life.dot))):
+        # A clock that is ahead may have dated some writes after the deadline.
+        _claim(keys, edit, last, max(timestamp_at(ends), life.late, keeps * newest_added(head).timestamp + 1), ends)
+    # A plain SET does not wait for a third region's log.
+    edit.names_others = not intent.sets or head.collection_count or keys.yields_in(keys.loaded_key())
 
 
-cdef bint _has_only_spent_entries(Keyspace keys) noexcept nogil:
-    """Whether a key that never had a TTL is known to all. Compaction does not reach one that is written constantly."""
-    cdef const TtlEntry* entry
+cdef bint _needs_no_run(Keyspace keys) noexcept nogil:
+    """Whether the key is permanent, and all members know that."""
+    cdef const Head* head = &keys.head
     cdef size_t i
-    for i in range(keys.head.record.count):
-        entry = &keys.head.record.entries[i]
-        if not ((entry.is_run or (entry.is_creation and entry.cut == 0)) and _is_stable_dot(keys, entry.dot)):
+    for i in range(head.record.count):
+        if head.record.entries[i].role < ROLE_RUN and not is_stable_dot(keys, head.record.entries[i].dot):
             return False
-    if keys.head.record.count == 1 and keys.head.size == 1 and keys.head.collection_count == 0:
-        return False    # nor does the fast path drop the creation of a counter
-    return keys.head.record.count != 0 and not head_deadline(&keys.head)
+    return not (head_deadline(head) or head.lifetime.next_end) and _is_settled(keys)
 
 
-cdef inline bint _has_unrecorded_birth(Keyspace keys) noexcept nogil:
-    """Whether only the register tells which TTLs are stale. A fold, or a delete that updates survive, ends that."""
-    return birth_of_value(&keys.head) > keys.head.record.born and has_other_writers(keys)
-
-
-cdef void _plan_update(Keyspace keys, const Intent* intent, LifetimePlan* plan) noexcept nogil:
-    """A write of a key that exists, which says nothing of the TTL."""
-    cdef int64_t deadline = head_deadline(&keys.head)
-    if deadline and keys.head.has_record and intent.dot.timestamp >= timestamp_at(deadline):
-        _plan_ttl(keys, deadline, plan)     # or it would pass for a write that has missed the TTL
-        return
-    if not has_other_writers(keys):
-        return
-    cdef uint64_t awaited = _awaited_entry(keys, intent, stamp_basis(keys, buffer_slice(&keys.key), False))
-    if awaited or keys.head.lifetime.outlasted:
-        _plan_run(keys, intent, awaited, plan)
-    elif _has_only_spent_entries(keys):
-        plan.actions = REPLACES_ENTRIES
-
-
-cdef int _put_plan(Keyspace keys, const LifetimePlan* plan) noexcept nogil:
+cdef void _plan_run(Keyspace keys, RecordEdit* edit, const Change* change, const Intent* intent) noexcept nogil:
+    """The write joins the longest lifetime."""
     cdef const Head* head = &keys.head
-    cdef bint lists = plan.lists_entries and plan.actions & REPLACES_ENTRIES
-    cdef bint lists_register = lists and register_deadline(head) != 0
-    cdef size_t i, count = _count_foreign_entries(keys) if lists or plan.actions == EMPTIES_KEY else 0
-    cdef uint64_t stable = stamp_basis(keys, buffer_slice(&keys.key), False) if lists else 0
-    cdef Dot seen
-    cdef int status
-    status = put_lifetime_part(&keys.delta, plan.actions, plan.born, &plan.entry, stable, count + lists_register)
-    for i in range(head.record.count if count else 0):
-        seen = head.record.entries[i].dot
-        if plan.actions == EMPTIES_KEY and head.record.entries[i].is_creation:
-            seen.timestamp = head.record.entries[i].written
-        if seen.origin != keys.own_origin:
-            status = status or put_dot(&keys.delta, seen)
-    if lists_register:
-        status = status or put_dot(&keys.delta, head.dot if head.has_missed_ttl else head.expiry_dot)
-    if plan.joined.timestamp:
-        return status or put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 1) or put_dot(&keys.delta, plan.joined)
-    return status
+    cdef const TtlEntry* own = NULL
+    cdef TtlEntry* run
+    cdef size_t i
+    for i in range(head.record.count):
+        run = &head.record.entries[i]
+        own = run if run.role == ROLE_RUN and run.dot.origin == edit.dot.origin else own
+    if own != NULL and (own.is_replaced or not own.has_content or own.deadline < head.lifetime.ends):
+        own = NULL
+    cdef Dot life = _current_life(head, edit) if own == NULL else own.life
+    cdef int64_t saw = head_deadline(head) or (INT64_MAX if head.lifetime.late or is_stable_dot(keys, life) else 0)
+    run = add_entry(keys, edit, ROLE_RUN, life, saw)
+    run.since = edit.dot.timestamp if own == NULL else own.since
+    if saw == 0:
+        run.upto = edit.dot.timestamp if intent.writes or intent.folds else 0 if own == NULL else own.upto
+    if own == NULL:
+        seal_runs(keys, edit, ROLE_RUN)
+    elif not intent.gives_ttl:
+        edit.stable = 0     # the run's first write has said it
+        if head.collection_count and own.dot.timestamp == change.previous and own.until == saw:
+            edit.actions = MAY_COALESCE * (run.upto == own.upto or own.upto == change.previous)
+
+
+cdef void _plan_update(Keyspace keys, RecordEdit* edit, const Change* change, const Intent* intent) noexcept nogil:
+    """A write of a key that exists."""
+    cdef const Head* head = &keys.head
+    if (intent.sets or intent.deletes) and head_hides_writes(head):
+        edit.status = put_hidden_removals(keys, False)
+    if intent.sets:
+        edit.ends_register = True
+        _end_runs(keys, edit, False)
+    if not has_other_writers(keys, keys.loaded_key()):
+        if not intent.gives_ttl:    # its clock is ahead, and the write would pass for one that has missed the TTL
+            _plan_ttl(keys, edit, head_deadline(head), ROLE_TTL)
+    elif intent.gives_ttl or not _needs_no_run(keys):
+        _plan_run(keys, edit, change, intent)
+    else:
+        replace_all(keys, ALL_ROLES)
+
+
+cdef void _plan_removal(Keyspace keys, RecordEdit* edit, const Intent* intent) noexcept nogil:
+    """A delete, or the removal of an expired key. The TTLs stay for the concurrent writes, if there can be any."""
+    if intent.removes and head_hides_writes(&keys.head):
+        edit.status = put_hidden_removals(keys, not intent.deletes)
+    if intent.removes:
+        _end_runs(keys, edit, False)
+    if intent.removes and (not _may_get_other_writers(keys) or (intent.ends_ttl and not keys.expired)):
+        replace_all(keys, ALL_ROLES)
+    if intent.ends_ttl:
+        replace_all(keys, 1 << ROLE_TICK)
+        add_entry(keys, edit, ROLE_TICK, edit.dot, 0)
 
 
 cdef inline bint _may_need_lifetime(Keyspace keys, const Change* change) noexcept nogil:
     """False for most updates of keys without a TTL. One that is set comes last, or with a register."""
-    if keys.head.has_record or keys.head.has_expiry or keys.head.size > (head_kind(&keys.head) != 0):
+    cdef const Head* head = &keys.head
+    if head.has_record or head.has_expiry or (not head_kind(head) and _may_get_other_writers(keys)):
         return True
-    if (keys.head.size and keys.head.rows[0].origin != keys.own_origin) or _has_unrecorded_birth(keys):
-        return True
-    if not head_kind(&keys.head) and _may_get_other_writers(keys):
+    if _has_set_value(head) and has_other_writers(keys, keys.loaded_key()):
         return True
     return _may_end_with_ttl(change) or (change.parts.size and change.parts.data[0] == PART_REGISTER)
 
 
-cdef inline bint _is_own_update(Keyspace keys, const Intent* intent) noexcept nogil:
-    """Spares most writes the plan: the key has only this origin's TTL or unstable creation, which stays as it is."""
-    cdef const Head* head = &keys.head
-    cdef const TtlEntry* entry = head.record.entries
-    if head.record.count != 1 or entry.dot.origin != keys.own_origin or head.has_register or not head_kind(head):
-        return False
-    if intent.removes or intent.sets or intent.gives_ttl or intent.ends_ttl or intent.replaces or head.has_expiry:
-        return False
-    if entry.is_creation:
-        return intent.writes and not _is_stable_dot(keys, entry.dot)
-    return intent.dot.timestamp < timestamp_at(head.lifetime.deadline) and not head.lifetime.is_late
-
-
 cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
     cdef const Head* head = &keys.head
-    cdef LifetimePlan plan
+    cdef RecordEdit edit
     cdef Intent intent
-    if not (_writes_entries(keys) and _may_need_lifetime(keys, change)):
+    if change.flags or not (_writes_entries(keys) and _may_need_lifetime(keys, change)):
         return Status.OK
-    _read_intent(change, &intent)
-    if intent.is_finished:
+    _read_intent(head, change, &intent)
+    cdef int64_t deadline = head_deadline(head)
+    cdef bint adds = intent.sets or intent.writes or intent.counts or intent.folds
+    cdef bint is_shared = has_other_writers(keys, keys.loaded_key())
+    # Consensus has ordered a SERIAL write after all older TTLs, seen or not.
+    cdef bint keeps_ttl = is_shared and 0 < deadline == intent.deadline and not (keys.expired or keys.is_serial)
+    cdef bint is_birth = adds and (intent.ends_ttl or not head_kind(head) or (intent.sets and not keeps_ttl))
+    if intent.is_finished or (intent.sets and not (head.has_record or head.has_expiry or intent.deadline)):
         return Status.OK
-    cdef bint adds = intent.sets or intent.writes or intent.counts
-    if adds and _is_own_update(keys, &intent):
-        return Status.OK
-    memset(&plan, 0, sizeof(plan))
-    plan.lists_entries, plan.entry.dot, plan.entry.cut = True, change.dot, head.lifetime.cut
-    plan.entry.since = plan.entry.basis = plan.entry.written = change.dot.timestamp
-    plan.removes_hidden = intent.deletes
-    if _may_get_other_writers(keys):
-        plan.entry.basis = min(_seen_births(keys), change.dot.timestamp)
-
-    if intent.ends_ttl and not adds:
-        _plan_removal(keys, &intent, &plan)
-    elif intent.replaces or (intent.sets and not intent.ends_ttl):
-        _plan_value(keys, &intent, &plan)
-    elif intent.deletes and not adds:
-        _plan_delete(keys, &intent, &plan)
-    elif adds and (intent.ends_ttl or not head_kind(head)):
-        _plan_creation(keys, &intent, &plan)
-        plan.actions |= BEGINS_VALUE * intent.sets
-    elif intent.gives_ttl:
-        _plan_ttl(keys, intent.deadline, &plan)
-        plan.entry.is_evicted = intent.evicts
-    elif adds:
-        _plan_update(keys, &intent, &plan)
-    elif _has_creation(head) and not head_deadline(head) and _empties_key(head, change):
-        plan.actions = EMPTIES_KEY
-    if (intent.folds or (adds and not (intent.sets or intent.ends_ttl))) and _has_unrecorded_birth(keys):
-        plan.born = max(plan.born, birth_of_value(head))
-
-    cdef int status = Status.OK
-    if plan.removes_hidden and head_hides_writes(head):
-        status = _put_hidden_parts(keys, not (intent.sets or intent.deletes))
-    if plan.actions or plan.born or (head.has_record and intent.gives_ttl and not register_deadline(head)):
-        status = status or _put_plan(keys, &plan)
-    return status
+    if adds and not (is_birth or is_shared or intent.gives_ttl or intent.deletes):
+        if not (head.has_record and deadline and change.dot.timestamp >= timestamp_at(deadline)):
+            return Status.OK
+    if begin_edit(keys, &edit, change.dot) < 0:
+        return Status.ERR_MEMORY
+    if is_birth:
+        _plan_birth(keys, &edit, &intent)
+    elif intent.replaces:
+        pass    # its earlier changes have begun the lifetime
+    elif (intent.ends_ttl or intent.deletes) and not adds:
+        if head.has_record or intent.ends_ttl:
+            _plan_removal(keys, &edit, &intent)
+    elif adds or intent.gives_ttl:
+        if adds and (is_shared or not intent.deletes):
+            _plan_update(keys, &edit, change, &intent)
+        if intent.gives_ttl and not intent.sets:
+            _plan_ttl(keys, &edit, intent.deadline, ROLE_EVICTION if intent.evicts else ROLE_TTL)
+    elif head.has_record and _empties_key(head, change):
+        _end_runs(keys, &edit, True)
+        edit.actions = MAY_COALESCE
+        if head_hides_writes(head):
+            add_entry(keys, &edit, ROLE_TICK, edit.dot, 0)
+    # Or a concurrent write without a run would get the TTL of an earlier lifetime.
+    edit.summarizes_all = not (adds or intent.replaces or deadline) and head_kind(head) and (
+        intent.deletes or edit.actions & MAY_COALESCE
+    )
+    if keys.theirs.record.count or is_birth or edit.summarizes_all:
+        drop_unused_entries(keys, &edit)
+    # Even an empty part removes the TTLs of former values, which this store may have collected beside a register.
+    return end_edit(keys, &edit, (adds and is_shared and _has_set_value(head) and not intent.sets) or (
+        head.has_record and intent.gives_ttl and not register_deadline(head)
+    ))
 
 
-cdef uint64_t _seen_births(Keyspace keys) noexcept nogil:
-    """A timestamp up to which this store has seen the values of the loaded key, also those that it has collected."""
-    cdef const Head* head = &keys.head
-    cdef uint64_t basis = max(stamp_basis(keys, buffer_slice(&keys.key), True), head.lifetime.basis)
-    return max(basis, head.rank or head.dot.timestamp) if head.has_register else basis
+cdef bint has_ended_lifetime(Keyspace keys) noexcept nogil:
+    if keys.head.lifetime.next_end == 0:
+        return False
+    cdef int64_t now_ms = keys.clock.now_ms()
+    return keys.head.lifetime.next_end <= now_ms < keys.head.lifetime.ends
 
 
-cdef int _put_hidden_parts(Keyspace keys, bint with_register) noexcept nogil:
-    cdef bint ends = with_register and keys.head.hides_register
-    return (put_register_end(&keys.delta, &keys.head) if ends else <int>Status.OK) or put_hidden_removals(keys)
+cdef int _begin_change(Keyspace keys, RecordEdit* edit) noexcept nogil:
+    return delta_begin(keys) or begin_edit(keys, edit, Dot(keys.own_origin, keys.clock.last))
 
 
-cdef void _plan_end_of_set(Keyspace keys, LifetimePlan* plan) noexcept nogil:
-    """The entries that a hidden SET has made stale must not apply once it is gone."""
-    cdef int64_t deadline = head_deadline(&keys.head)
-    cdef const TtlEntry* entry
+cdef int hide_ended_lifetimes(Keyspace keys) noexcept nogil:
+    cdef RecordEdit edit
+    if not has_ended_lifetime(keys):
+        return 0
+    cdef int status = _begin_change(keys, &edit)
+    if status < 0:
+        return status
+    replace_all(keys, 1 << ROLE_TICK)
+    add_entry(keys, &edit, ROLE_TICK, edit.dot, 0)
+    edit.names_others = False
+    return end_edit(keys, &edit, False) or delta_end(keys) or 1
+
+
+cdef bint _has_live_run(const Head* head) noexcept nogil:
     cdef size_t i
-    plan.born = birth_of_value(&keys.head)
-    for i in range(keys.head.record.count if deadline or keys.head.lifetime.is_late else 0):
-        entry = &keys.head.record.entries[i]
-        if entry.basis < plan.born and (entry.is_creation or entry.follows_writes):
-            plan.lists_entries = True
-            if deadline:
-                _plan_ttl(keys, deadline, plan)
-            else:
-                _plan_start(keys, plan)
-            return
+    for i in range(head.record.count):
+        if head.record.entries[i].has_content and not head.record.entries[i].is_replaced:
+            return True
+    return _has_set_value(head)
 
 
-cdef int drop_expired_writes(Keyspace keys) noexcept nogil:
-    cdef LifetimePlan plan
-    cdef int status = delta_begin(keys)
-    memset(&plan, 0, sizeof(plan))
-    plan.actions, plan.entry.cut = DROPS_HIDDEN, keys.head.lifetime.cut
-    plan.entry.dot = Dot(keys.own_origin, keys.clock.last)
-    plan.entry.since = plan.entry.basis = keys.clock.last
-    if keys.head.hides_register:
-        _plan_end_of_set(keys, &plan)
-    if head_hides_writes(&keys.head):
-        status = status or _put_hidden_parts(keys, True)
-    else:
-        plan.lists_entries, status = True, status or put_outlasted_removals(keys)
-        _plan_start(keys, &plan)
-    return status or _put_plan(keys, &plan) or delta_end(keys)
+cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
+    cdef Head* head = &keys.head
+    cdef RecordEdit edit
+    cdef TtlEntry* run
+    cdef bint is_recent
+    cdef size_t i
+    upto_ms = min(upto_ms, head.lifetime.hidden_upto)
+    if keys.expired or not 0 < head.lifetime.first_ended <= upto_ms:
+        return 0
+    cdef int status = _begin_change(keys, &edit)
+    cdef size_t empty = keys.delta.size
+    if status < 0:
+        return status
+    for i in range(head.record.count + DERIVED_ENTRIES):
+        if head.record.entries[i].role >= ROLE_RUN:
+            head.record.entries[i].cut = cut_of_run(head, &head.record.entries[i], upto_ms)
+    hide_string(head)
+    edit.actions, edit.has_moved_cuts = DROPS_HIDDEN, True
+    status = put_hidden_string(keys, True) or put_cut_elements(keys)
+    edit.status = min(status, 0)
+    if status == 0:
+        for i in range(head.record.count):
+            run = &head.record.entries[i]
+            # A total that shows for the sake of its earlier one loses its run here, and must not become late by that.
+            is_recent = run.role == ROLE_RUN and run.dot.timestamp >= timestamp_at(upto_ms + 1)
+            run.is_replaced = run.role >= ROLE_RUN and run.deadline <= upto_ms and not is_recent
+        edit.ends_content, edit.ends_register = head.lifetime.ends <= upto_ms, head.hides_register
+        edit.forgets_upto, edit.summarizes_all = upto_ms, not _has_live_run(head)
+        drop_unused_entries(keys, &edit)
+    status = end_edit(keys, &edit, keys.delta.size > empty)
+    return status if status or keys.delta.size == empty else delta_end(keys) or 1

@@ -1,7 +1,7 @@
-"""Schedules the repair of renumbering_repairs.pxd, and that of a hidden bounded counter. Each is a callable.
+"""Schedules the changes that a merge calls for, as callables: the repair of renumbering_repairs.pxd, that of a hidden
+bounded counter, and the tick that hides an ended lifetime.
 
-Only a store that has updated the key repairs, with ordinary changes of its own. It does so at once, or queues the
-repair while its disk is full. Clients cannot write then, so only keys that they have already updated are queued.
+They are ordinary changes of this store. It makes them at once, or queues them while its disk is full.
 
 Thread safety: `repair` takes the lock; the other methods need it.
 """

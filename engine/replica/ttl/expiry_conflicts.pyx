@@ -9,12 +9,17 @@ from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
+from everwrite.keys.ttl.lifetime_writes cimport has_ended_lifetime, hide_ended_lifetimes
 from everwrite.replica.ttl.renumbering_repairs cimport is_own, may_renumber, renumbering_repair
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
 
 from everwrite.errors import ReadOnlyError, TooLargeError
+
+
+def _hide_ended(Keyspace keys not None):
+    keys.errors.check(hide_ended_lifetimes(keys))
 
 
 def _restore_bound(Keyspace keys not None):
@@ -32,7 +37,7 @@ def _restore_bound(Keyspace keys not None):
 
 
 cdef class ExpiryConflicts:
-    """`len` is the number of keys with queued repairs."""
+    """The queue of local changes that received ones call for. `len` is the number of keys that wait."""
 
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys
@@ -61,13 +66,13 @@ cdef class ExpiryConflicts:
         if status < 0 or is_own(self.keys, change.dot.origin):
             return status
         cdef bint hides_bound = self.keys.head.collection_count and increments_hide_bound(&self.keys.head)
-        return self._queue(NULL) if hides_bound else status
+        return self._queue(NULL) if hides_bound or has_ended_lifetime(self.keys) else status
 
     cdef int _queue(self, const Change* unmerged) noexcept with gil:
-        """Queue the repair of a renumbering, or with NULL that of the merged key's bounded counter."""
+        """Queue the repair of a renumbering, or with NULL what the merged key needs."""
         try:
-            repair = _restore_bound if unmerged == NULL else renumbering_repair(self.keys, unmerged)
-            if repair is not None:
+            repairs = (_hide_ended, _restore_bound) if unmerged == NULL else (renumbering_repair(self.keys, unmerged),)
+            for repair in filter(None, repairs):
                 self.urgent.append((slice_bytes(self.keys.loaded_key()), repair))
                 self.has_urgent = True
             return Status.OK

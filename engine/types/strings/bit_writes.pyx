@@ -337,7 +337,7 @@ cdef int _fold_stable(Keyspace keys, int64_t writes_min) noexcept nogil:
     cdef Dot newest
     if rows_sum(keys.head.rows, keys.head.size, &total, &newest):
         return 0    # a fold that loses would still reset these increments
-    if _may_be_defeated(keys):
+    if _may_be_defeated(keys) or keys.head.lifetime.next_end:   # or its bits would move to a longer lifetime
         return 0
     cdef int64_t stable = _foldable_writes(keys, False, True), size = size_with_bits(keys, keys.head.value)
     if size < 0 or stable < max(size // FOLD_BYTES_PER_WRITE, writes_min):

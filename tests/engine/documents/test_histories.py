@@ -20,7 +20,15 @@ from tests.reference.json_model import ABSENT, Node, Replica
 from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
 from tests.support.native import copy_key, keep_notes
 from tests.support.sampling import seed_range, seeds
-from tests.support.stores import assert_join_laws, exchange, join_state, open_store, send_changes, stream_changes
+from tests.support.stores import (
+    assert_join_laws,
+    exchange,
+    hide_ended_lifetimes,
+    join_state,
+    open_store,
+    send_changes,
+    stream_changes,
+)
 
 START_MS = 1_700_000_000_000
 Steps = tuple[Any, ...]
@@ -156,6 +164,7 @@ class History:
             self.now_ms += self.random.choice((0, 5))
             for store in self.stores:
                 store.set_time(self.now_ms)
+                hide_ended_lifetimes(store)
             (at, other), draw = self.random.sample(range(3), 2), self.random.random()
             if draw < 0.55:
                 self.edit(at)

@@ -132,7 +132,7 @@ def test_a_write_to_a_key_that_has_expired_elsewhere(pair, is_extended):
     with bounded_heap():
         apply_uncommitted(b, a)
     assert len(a.set(KEY)) == (COUNT + 2 if is_extended else 1)
-    assert a.ttl(KEY) == (980 if is_extended else None)
+    assert a.ttl(KEY) is None
 
 
 LARGE_COUNT = 20_000

@@ -20,7 +20,7 @@ def overwritten(*stores: Database) -> None:
     for second, store in enumerate(stores):
         at(second, *stores)
         store[b"k"] = b"by %d" % second
-        store.put(b"soon", b"by %d" % second, ttl=1000 - second)
+        store.put(b"soon", b"by %d" % second, ttl=1000)
         store.counter(b"n").increment(second + 1)
         store.set(b"s").add(b"%d" % second)
         for each in stores:

@@ -439,14 +439,13 @@ def test_a_tombstone_under_a_set_goes() -> None:
         assert db.verify().ok
 
 
-def test_a_deadline_of_nothing_is_needed() -> None:
-    """Why it stays: who writes the key anew ends it only where it stands."""
+def test_an_emptied_key_goes_with_its_ttl() -> None:
     one, two = open_store(1), open_store(2)
     one.set(b"s").add(b"a")
     one.expire(b"s", 100)
     one.set(b"s").remove(b"a")
     everybody_has_said(one, two)
-    assert entries(one) == entries(two) == 2  # the head, and its entry in the expiry index
+    assert entries(one) == entries(two) == 0
     one.set(b"s").add(b"b")
     by_changes(one, two)
     assert one.ttl(b"s") is two.ttl(b"s") is None

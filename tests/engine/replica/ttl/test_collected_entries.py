@@ -1,9 +1,14 @@
 """A TTL does not depend on which replicas have compacted the key's entries away."""
 
+from collections import defaultdict
+from random import Random
+
 import pytest
 
 from everwrite.bindings import access
-from tests.engine.replica.ttl.test_lifetime_records import KEY, at, sharing
+from tests.engine.replica.ttl.test_lifetime_records import KEY, at, resync, sharing
+from tests.support import native
+from tests.support.sampling import seed_range, sized
 from tests.support.stores import collect_garbage, exchange, send_changes
 
 INCREMENTS = {
@@ -13,14 +18,16 @@ INCREMENTS = {
 every_increment = pytest.mark.parametrize("increment", INCREMENTS.values(), ids=INCREMENTS)
 
 
-def compact_only(compacting, *stores):
+def compact_only(compacting, *stores, compacts=True, all_collect=False):
     for _ in range(2):
         exchange(*stores)
         for db in stores:
             db.report()
     exchange(*stores)
-    compacting.collect([db.store_id for db in stores])
-    compacting.compact_all(keep_log=True)
+    for each in stores if all_collect else [compacting]:
+        each.collect([db.store_id for db in stores])
+    if compacts:
+        compacting.compact_all(keep_log=True)
 
 
 @pytest.mark.parametrize("is_refilled", [False, True])
@@ -115,3 +122,70 @@ def test_a_counting_mark_keeps_the_cut_of_the_entry_that_it_replaces():
     b.map(KEY)[b"plain"] = b"1"
     exchange(a, b, c)
     assert [dict(db.map(KEY)) for db in (a, b, c)] == [{b"hits": b"2", b"plain": b"1"}] * 3
+
+
+def keep_ttl(db, key, number):
+    native.put(db, key, b"k%d" % number, db.why(key)["expires_at_ms"] or 0 if key in db else 0)
+
+
+UPDATES = (
+    [lambda db, key, number: access.increment(db, key, 3**number)] * 3 + [lambda db, key, _: db.put(key, b"1")],
+    [lambda db, key, number: db.put(key, b"v%d" % number), lambda db, key, _: db.put(key, b"x", ttl=4), keep_ttl],
+    [lambda db, key, number: db.set(key).add(b"%d" % number)] * 3 + [lambda db, key, _: db.set(key).clear()],
+    [
+        lambda db, key, number: db.map(key).increment(b"n", 3**number),
+        lambda db, key, number: db.map(key).update({b"f": b"%d" % number, b"%d" % number: b""}),
+    ],
+)
+DIVERGED = "diverged"
+
+
+def shown(db, key):
+    kind = db.kind(key)
+    value = {"none": lambda _: None, "string": db.get, "set": lambda _: set(db.set(key))}.get(kind)
+    return value(key) if value else dict(db.map(key)), kind != "none" and db.ttl(key)
+
+
+def unevenly_collected(seed, **options):
+    """By key, what it shows as time passes. The stores compact one at a time."""
+    draw, seconds, stores = Random(seed), 0, sharing(2 + seed % 2, keys=())
+    keys = [b"%d" % number for number in range(200)]
+    for step in range(12):
+        at(seconds := seconds + draw.choice((0.01, 0.3, 1.7, 2.9)), *stores)
+        for index, key in enumerate(keys):
+            db, update, dice = draw.choice(stores), draw.choice(UPDATES[index % len(UPDATES)]), draw.random()
+            ttl = draw.choice((2.005, 4.005, 100))
+            if dice < 0.4:
+                update(db, key, step)
+            elif dice < 0.48:
+                db.delete(key)
+            if 0.25 < dice < 0.65 and db.kind(key) != "none":
+                db.expire(key, ttl) if dice < 0.6 else db.persist(key)
+        at(seconds := seconds + 0.001, *stores)
+        first, second = draw.sample(stores, 2)
+        if (dice := draw.random()) < 0.4:
+            compact_only(first, *stores, **options)
+        elif dice < 0.7:
+            draw.choice((send_changes, resync))(first, second)
+    exchange(*stores)
+    results = defaultdict(list)
+    for later in (0, 3, 50, 200):
+        at(seconds + later, *stores)
+        for key in keys:
+            first, *others = (shown(db, key) for db in stores)
+            results[key].append(first if all(each == first for each in others) else DIVERGED)
+    assert all(db.verify().ok for db in stores)
+    return results
+
+
+@pytest.mark.slow
+def test_stores_converge_although_their_horizons_and_compactions_differ():
+    for seed in seed_range(sized(6, 400)):
+        assert [key for key, each in unevenly_collected(seed).items() if DIVERGED in each] == [], seed
+
+
+@pytest.mark.slow
+def test_compaction_changes_no_result():
+    for seed in seed_range(sized(3, 200)):
+        compacted, whole = (unevenly_collected(seed, compacts=each, all_collect=True) for each in (True, False))
+        assert {key: (compacted[key], whole[key]) for key in whole if compacted[key] != whole[key]} == {}, seed

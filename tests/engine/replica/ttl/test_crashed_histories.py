@@ -13,7 +13,7 @@ from tests.reference.lifetimes import Replica, View
 from tests.support import native
 from tests.support.native import MemoryFiles
 from tests.support.sampling import seed_range, sized
-from tests.support.stores import collect_garbage, exchange, open_store, send_changes
+from tests.support.stores import collect_garbage, exchange, hide_ended_lifetimes, open_store, send_changes
 
 KEYS = [b"%d" % number for number in range(sized(100, 1000))]
 UPDATES = (
@@ -91,6 +91,7 @@ def differences(seed, deliver):
         now_ms += milliseconds
         for each in regions:
             each.db.set_time(now_ms)
+            hide_ended_lifetimes(each.db)
 
     for _ in range(8):
         wait(draw.choice((300, 10_000, 10_000)))
@@ -124,7 +125,7 @@ def differences(seed, deliver):
         collect_garbage(*(each.db for each in regions))
     found = {}
     for key, replica, history in zip(KEYS, first.replicas, histories, strict=True):
-        view = View(replica.updates, now_ms).collect()
+        view = View(replica.updates, now_ms)
         expected = view.value(), view.deadline if view.shown else None
         if any(each.shown(key) != expected for each in regions):
             found[" ".join(filter(None, history))] = f"{first.shown(key)} instead of {expected}, seed {seed}"

@@ -320,8 +320,9 @@ def test_a_limiter_ends_although_a_region_gets_its_writes_before_its_creation(re
     at(1, a, b, c)
     request_(b)
     stream_changes(b, c)
-    at(20, a, b, c)
+    assert c.ttl(KEY) == 9
     request_(c)
+    at(20, a, b, c)
     exchange(a, b, c)
     assert [db.kind(KEY) for db in (a, b, c)] == ["none"] * 3
 
@@ -400,7 +401,7 @@ def test_a_write_drops_the_record_of_a_stable_creation():
     assert len(a.key_state(STATE)) < size - 16
 
 
-def test_the_removal_of_an_expired_set_does_not_revive_an_older_creation():
+def test_a_permanent_counter_outlives_a_concurrent_set_and_what_follows_it():
     a, b = sharing(2, keys=())
     access.increment(a, KEY, 1)
     at(1, a, b)
@@ -410,4 +411,6 @@ def test_the_removal_of_an_expired_set_does_not_revive_an_older_creation():
     b.expire(KEY, 10)
     for _ in range(2):
         collect_garbage(a, b)
-    assert [(db[KEY], db.ttl(KEY)) for db in (a, b)] == [(b"100", 10)] * 2
+    assert [(db[KEY], db.ttl(KEY)) for db in (a, b)] == [(b"101", None)] * 2
+    at(40, a, b)
+    assert a[KEY] == b[KEY] == b"1"

@@ -12,7 +12,7 @@ from everwrite.crdt.stability import encode_report
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
 from everwrite.reconcile import Initiator, Responder
 from tests.support import eventually, native
-from tests.support.stores import collect_garbage, exchange, open_store, stream_changes
+from tests.support.stores import collect_garbage, exchange, hide_ended_lifetimes, open_store, stream_changes
 
 KEY = b"k"
 NOW_MS = 1_800_000_000_000
@@ -66,6 +66,7 @@ def replicas(count=2):
 def at(seconds, *stores):
     for db in stores:
         db.set_time(NOW_MS + int(seconds * 1000))
+        hide_ended_lifetimes(db)
 
 
 def with_ttl(update):
@@ -128,9 +129,11 @@ def test_a_write_to_the_expired_key_does_not_destroy_what_was_extended(update, r
     meet(a, b)
     for db in (a, b):
         assert read(db) == alone(update, read, 1, 2, 4)
-        assert db.ttl(KEY) == (None if ttl is None else ttl - 15)
+        assert db.ttl(KEY) is None
         assert db.verify().ok
     assert a.digest() == b.digest()
+    at(2000, a, b)
+    assert read(a) == read(b) == alone(update, read, *((1, 2, 4) if ttl is None else (4,)))
 
 
 @every_type

@@ -16,6 +16,7 @@ from tests.support.small_parts import use_small_parts
 from tests.support.stores import (
     collect_garbage,
     exchange,
+    hide_ended_lifetimes,
     join_state,
     open_store,
     replayed,
@@ -31,6 +32,7 @@ NOW_MS = 1_800_000_000_000
 def at(seconds, *stores):
     for db in stores:
         db.set_time(NOW_MS + int(seconds * 1000))
+        hide_ended_lifetimes(db)
 
 
 def sharing(count, members=(b"old",), keys=(KEY,), **options):
@@ -266,6 +268,7 @@ def test_states_with_records_join_in_any_order(seed):
     results = set()
     for order in permutations(stores):
         by_states, by_log = (open_store(9, now_ms=NOW_MS + 60_000) for _ in range(2))
+        by_states.expiry_conflicts.enabled = by_log.expiry_conflicts.enabled = False  # or they add ticks
         for sender in (*order, order[0]):
             join_state(sender, by_states, KEY)
             send_changes(sender, by_log)

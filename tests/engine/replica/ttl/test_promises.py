@@ -10,7 +10,7 @@ from tests.engine.replica.ttl.test_crashed_histories import anti_entropy
 from tests.engine.replica.ttl.test_lifetime_records import NOW_MS, resync, sharing
 from tests.support import native
 from tests.support.sampling import seed_range, sized
-from tests.support.stores import collect_garbage, exchange, send_changes, stream_changes
+from tests.support.stores import collect_garbage, exchange, hide_ended_lifetimes, send_changes, stream_changes
 
 KEYS = [b"%d" % number for number in range(300)]
 WINDOW_MS, LONG_MS = 2000, 1_000_000
@@ -28,6 +28,7 @@ class Cluster:
         self.now_ms += milliseconds
         for db in self.stores:
             db.set_time(self.now_ms)
+            hide_ended_lifetimes(db)
 
     def deliver(self, sender, receiver):
         self.draw.choice(self.ways)(sender, receiver)
@@ -132,6 +133,46 @@ def expired_content_does_not_become_permanent(cluster):
     return [key for key in KEYS if any(seen & set(db.set(key)) for _, seen in ttls[key])]
 
 
+def members_of_lifetimes(cluster):
+    """Add members, and give or extend TTLs of several lengths.
+
+    Returns, by key and member, the latest deadline that saw it, and the latest of its lifetime. That begins with a
+    write to a key that shows nothing, and a write or TTL unites all lifetimes that it sees.
+    """
+    births, ttls = {key: {} for key in KEYS}, {key: [] for key in KEYS}
+    for name in cluster.steps(cluster.stores):
+        for key in KEYS:
+            db, dice = cluster.draw.choice(cluster.stores), cluster.draw.random()
+            if dice < 0.6:
+                births[key][name] = {birth for each in db.set(key) for birth in births[key][each]} or {name}
+                db.set(key).add(name)
+            milliseconds = cluster.draw.choice((WINDOW_MS, WINDOW_MS, 3 * WINDOW_MS, LONG_MS))
+            if any(seen & set(db.set(key)) for _, seen, _ in ttls[key]) and db.ttl(key) is None:
+                milliseconds = LONG_MS  # or it would shorten the TTL of a lifetime beside a permanent one
+            if 0.15 < dice < 0.7 and db.set(key) and (db.ttl(key) or 0) * 1000 < milliseconds:
+                cluster.expire(db, key, milliseconds)
+                seen = set(db.set(key))
+                ttls[key].append((cluster.now_ms + milliseconds, seen, {b for each in seen for b in births[key][each]}))
+    return {
+        (key, name): (
+            max(deadline for deadline, seen, _ in ttls[key] if name in seen),
+            max(deadline for deadline, _, renewed in ttls[key] if renewed & births[key][name]),
+        )
+        for key in KEYS
+        for name in {name for _, seen, _ in ttls[key] for name in seen}
+    }
+
+
+def content_lasts_as_long_as_its_own_ttls(cluster):
+    deadlines = members_of_lifetimes(cluster)
+    db = cluster.settle(cluster.draw.choice((1, WINDOW_MS, 3 * WINDOW_MS)))
+    return [
+        (key, name, name in db.set(key))
+        for (key, name), (at_least, at_most) in deadlines.items()
+        if (cluster.now_ms >= at_most if name in db.set(key) else cluster.now_ms < at_least)
+    ]
+
+
 def a_permanent_key_outlives_the_ttls_of_its_namesakes(cluster):
     """The stores that write the permanent key hear nothing of the one that gives its own key TTLs."""
     expiring, *others = cluster.stores
@@ -156,6 +197,7 @@ def a_permanent_key_outlives_the_ttls_of_its_namesakes(cluster):
         no_rate_limiter_ends_without_a_ttl,
         no_write_is_lost_to_a_ttl_that_had_passed,
         expired_content_does_not_become_permanent,
+        content_lasts_as_long_as_its_own_ttls,
         a_permanent_key_outlives_the_ttls_of_its_namesakes,
     ],
 )

@@ -89,10 +89,10 @@ def test_ordered_writes_return_unless_a_delete_has_defeated_them(meet, is_delete
     assert read(a) == read(b) == (set() if is_deleted else {b"1", b"2", b"4"})
 
 
-def test_a_new_root_replaces_a_renewed_document_and_keeps_its_ttl():
+def test_a_new_root_replaces_a_renewed_document_and_has_its_own_ttl():
     a, b = with_ttl(lambda db, _: db.json(KEY).set("$", {"old": 1}))
     b.expire(KEY, 1000)
     at(20, a, b)
     a.json(KEY).set("$", {"new": 1})
     send_changes(b, a)
-    assert (a.json(KEY).get(), a.ttl(KEY)) == ({"new": 1}, 985)
+    assert (a.json(KEY).get(), a.ttl(KEY)) == ({"new": 1}, None)

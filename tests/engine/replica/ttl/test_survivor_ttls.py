@@ -77,7 +77,7 @@ def test_the_shorter_ttl_of_a_refill_does_not_end_survivors(deliver):
     b.expire(KEY, 5)
     at(20, a, b)
     deliver(a, b)
-    assert (set(b.set(KEY)), expiry_s(b)) == ({b"survivor", b"refill"}, 1000)
+    assert (set(b.set(KEY)), expiry_s(b)) == ({b"survivor"}, 1000)
 
 
 @every_way
@@ -89,7 +89,7 @@ def test_a_ttl_whose_writes_are_gone_does_not_reach_the_refill(deliver):
     assert (set(b.set(KEY)), expiry_s(b)) == ({b"refill"}, None)
 
 
-def test_survivors_that_got_a_longer_ttl_in_time_outlast_their_own_during_a_backlog():
+def test_survivors_do_not_get_the_longer_ttl_of_a_refill():
     a, b = sharing(2)
     a.set(KEY).add(b"survivor")
     at(1, a, b)
@@ -101,7 +101,7 @@ def test_survivors_that_got_a_longer_ttl_in_time_outlast_their_own_during_a_back
     b.set(KEY).add(b"more")
     at(20, a, b)
     stream_changes(b, a)
-    assert set(a.set(KEY)) == {b"survivor", b"refill", b"more"}
+    assert set(a.set(KEY)) == {b"refill", b"more"}
 
 
 @every_way
@@ -146,7 +146,7 @@ def test_expired_updates_are_removed_although_the_end_becomes_stable_first():
 @pytest.mark.parametrize("value", [b"5", b"text"])
 @pytest.mark.parametrize("deleter", [0, 1])
 @pytest.mark.parametrize("deletes_first", [False, True])
-def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, value, deleter, deletes_first):
+def test_an_increment_that_survives_a_set_keeps_the_ttl_that_it_saw(deliver, value, deleter, deletes_first):
     writer, _, counter = stores = sharing(3)
     writer[KEY] = b"1"
     exchange(*stores)
@@ -164,7 +164,7 @@ def test_a_ttl_that_a_set_has_cleared_does_not_return_with_a_delete(deliver, val
     for _ in range(2):
         for sender, receiver in permutations(stores, 2):
             deliver(sender, receiver)
-    assert [(store[KEY], expiry_s(store)) for store in stores] == [(b"7", None)] * 3
+    assert [(store[KEY], expiry_s(store)) for store in stores] == [(b"7", 1001 if deletes_first else None)] * 3
 
 
 def test_an_increment_adds_to_a_concurrent_set():

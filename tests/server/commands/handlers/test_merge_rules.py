@@ -191,7 +191,11 @@ def test_the_longer_ttl_restores_a_key_that_has_ended_by_the_shorter_one(three):
     west("sadd", "k", "new")
     collect_garbage(*(region.store for region in three))
     assert west("smembers", "k") == [b"new", b"old"]
-    assert 700 < west("ttl", "k") <= 800
+    assert west("ttl", "k") == -1
+    for region in three:
+        region.store.set_time(later + 801_000)
+    collect_garbage(*(region.store for region in three))
+    assert west("smembers", "k") == [b"new"]
 
 
 def test_bit_writes_are_in_the_feed_and_the_log(three):

@@ -145,11 +145,11 @@ THREE_REGIONS = [
         ),
         b"\x01\r\n:-1",
     ),
-    # The other region's TTL is longer, so the key never expired.
+    # Each creation keeps its own TTL, or none.
     (
         "set",
         "nothing; 0:B(sadd k b / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000 nx) 5:A(sadd k c)",
-        b"*3\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n:938900",
+        b"*2\r\n$1\r\nb\r\n$1\r\nc\r\n:-1",
     ),
     # The second LT replaces its region's longer TTL.
     (
@@ -200,14 +200,14 @@ THREE_REGIONS = [
         "incr k; 0:B(pexpire k 25000) 3:A(set k 5 px 1000000) 4:B(incr k) 5:B(del k / incrby k 20)",
         b"20\r\n:-1",
     ),
-    # An update that survives the delete has the TTL of the deleted value.
+    # An update of the losing replacement does not get the winner's TTL.
     (
         "set",
         (
             "sadd k x / pexpire k 15000; 0:B(sadd j b / rename j k) 1:A(sadd j a / rename j k) 3:B(sadd k c) "
             "4:A(pexpire k 1000000) 5:A(del k)"
         ),
-        b"c\r\n:978900",
+        b"c\r\n:-1",
     ),
     # Two regions end the lifetime of a bitmap that the third has extended.
     (
@@ -218,14 +218,14 @@ THREE_REGIONS = [
         ),
         b"$1\r\n\x73\r\n:-1",
     ),
-    # The delete has seen the newest TTL, which is also newer than a lifetime that has started without any.
+    # A survivor of the delete has the longest TTL, beside a lifetime that has started without any.
     (
         "set",
         (
             "sadd k x / pexpire k 1000000; 0:B(pexpire k 15000) 1:C(sadd k c / pexpire k 15000) 3:B(sadd k b) "
             "4:A(pexpire k 25000 xx) 5:A(del k)"
         ),
-        b"b\r\n$1\r\nc\r\n:3900",
+        b"b\r\n$1\r\nc\r\n:-1",
     ),
 ]
 
@@ -242,12 +242,12 @@ def test_three_regions_end_as_one_would(tmp_path, way):
 @pytest.mark.sample(default=2)
 @every_way
 @pytest.mark.parametrize("source", [0, 1])
-def test_the_longest_ttl_keeps_the_survivors_of_a_delete_that_has_seen_none(tmp_path, way, source):
+def test_the_survivors_of_a_delete_that_has_seen_none_keep_their_own_ttls(tmp_path, way, source):
     """The logs of A and B have the delete and the short TTL in different orders."""
     text = "nothing; 0:C(sadd k c / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000) 2:B(del k)"
     meetings = {3: [(1, 0)], STEPS: [(source, 2)]}
     ((shown, *_),) = outcomes(tmp_path, [History.parse("set", text)], way, 3, meetings)
-    assert b"a\r\n$1\r\nc\r\n:939" in shown.replace(PONG, b"")
+    assert b"*1\r\n$1\r\nc\r\n:939" in shown.replace(PONG, b"")
 
 
 @pytest.mark.sample(default=2)
@@ -257,16 +257,16 @@ def test_the_longest_ttl_keeps_the_survivors_of_a_delete_that_has_seen_none(tmp_
         # Expired here, and another region has started a lifetime.
         ({0: (1, "sadd k b"), 4: (0, "sadd k a")}, b"a"),
         ({0: (1, "sadd k b / pexpire k 15000"), 4: (0, "sadd k a")}, b"a"),
-        # It survives the delete, and so becomes part of the refill.
-        ({1: (1, "sadd k b"), 0: (0, "del k / sadd k a")}, b"ab"),
+        # It survives the delete, but keeps its TTL.
+        ({1: (1, "sadd k b"), 0: (0, "del k / sadd k a")}, b"a"),
         # PERSIST is the longest TTL.
         ({0: (1, "persist k / sadd k b"), 1: (0, "pexpire k 15000"), 4: (0, "sadd k a")}, b"abx"),
-        # The refill of a key that was emptied in time removes the TTL.
-        ({0: (1, "sadd k b"), 1: (0, "srem k x / sadd k a")}, b"ab"),
+        # The refill of a key that was emptied in time has no TTL.
+        ({0: (1, "sadd k b"), 1: (0, "srem k x / sadd k a")}, b"a"),
     ],
 )
 @pytest.mark.parametrize("way", [log, states])
-def test_an_update_is_removed_only_if_it_had_expired_in_its_own_region(tmp_path, way, steps, shown):
+def test_an_update_ends_with_its_own_lifetime(tmp_path, way, steps, shown):
     ordered = [Step(*steps[at]) if at in steps else None for at in range(STEPS)]
     ((first, *_),) = outcomes(tmp_path, [history("set", "sadd k x / pexpire k 25000", *ordered)], way)
     assert bytes(member for member in b"abx" if b"\n%c\r" % member in first) == shown

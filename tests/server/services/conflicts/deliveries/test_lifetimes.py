@@ -61,7 +61,7 @@ def modelled(history, regions, meetings, world):
             replicas[second].updates |= replicas[first].updates
         run(step, world.sent_ms[at + 1])
     merged = set().union(*(each.updates for each in replicas))
-    views = [(View(merged, now_ms).collect(), now_ms) for now_ms in world.read_ms]
+    views = [(View(merged, now_ms), now_ms) for now_ms in world.read_ms]
     return [(view.value(), view.deadline - now_ms if view.shown else None) for view, now_ms in views]
 
 
@@ -119,12 +119,12 @@ PROMISES = {
     "a first TTL beats a shorter one that has passed": ("F; 0:A(pexpire k 15000) 3:B(pexpire k 1000000)", "F; ", 970),
     "a renewal outlasts a rewrite": (
         "F / pexpire k 15000; 0:A(pexpire k 1000000) 2:B(F / pexpire k 15000)",
-        "F; 2:B(F)",
+        "F; ",
         940,
     ),
 }
-# Their second fill differs from one that is concurrent with the first, or replaces it.
-FILLED_TWICE = {"string", "document", "bounded counter", "multi-value register", "list", "stream"}
+# Their second fill replaces the first.
+FILLED_TWICE = {"string", "document", "multi-value register"}
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from everwrite.replica.receiving.fused_groups import fuse_groups
 from tests.server.services.conflicts.deliveries.histories import STEP_MS, STEPS, TTLS_MS, History, Step
 from tests.server.services.conflicts.interleavings.wire import NOW_MS, case_names, encoded, run_cases
 from tests.support.regions import Region, regions
-from tests.support.stores import send_changes
+from tests.support.stores import hide_ended_lifetimes, send_changes
 
 # By the step before which they happen, the pairs of regions that exchange what they have.
 Meetings = Mapping[int, Sequence[tuple[int, int]]]
@@ -51,7 +51,7 @@ class World:
         for region in self.regions:
             region.store.raise_horizon(region.store.applied)
         for at in range(STEPS + 1):
-            self._set_time(NOW_MS + (at + 1) * STEP_MS)
+            self._pass_time(NOW_MS + (at + 1) * STEP_MS)
             if at == STEPS and checks_stores:
                 self.shown_apart = [run_cases(region, reads) for region in self.regions]
             for first, second in meetings.get(at, ()):
@@ -61,7 +61,7 @@ class World:
         self._converge()
         shown = []
         for wait_ms in (0, *TTLS_MS[1:]):
-            self._set_time(self._now_ms + wait_ms)
+            self._pass_time(self._now_ms + wait_ms)
             self.read_ms.append(self._now_ms)
             if not checks_stores:
                 self._reap(verifies=False)
@@ -71,8 +71,7 @@ class World:
             self._reap()
             shown.append(run_cases(self.regions[0], reads))
             for each, old, new in zip(histories, before, shown[-1], strict=True):
-                # Only a key without a TTL can lose an expired creation, whose fields may have covered the other's.
-                assert old == new or b":-1\r\n" in (old + new if "field ttls" in each.type else old), str(each)
+                assert old == new, f"{each}: {old} becomes {new}"
             if not wait_ms:
                 self._collect()
                 assert run_cases(self.regions[0], reads) == shown[0]
@@ -107,7 +106,7 @@ class World:
             message = asking.receive(answering.receive(message))
 
     def _reap(self, *, verifies: bool = True) -> None:
-        """Remove what has expired. A key's hidden writes go first, and then those of an outlasted creation."""
+        """Remove what has expired."""
         first, *others = (region.store for region in self.regions)
         assert not verifies or first.verify().ok, first.verify()
         while first.reap_expired(1 << 30, bound=ExpiryBound(self._now_ms, first.applied), defer_foreign=False):
@@ -127,6 +126,12 @@ class World:
         self._now_ms = now_ms
         for region in self.regions:
             region.store.set_time(now_ms)
+
+    def _pass_time(self, now_ms: int) -> None:
+        """Also do what a node's timer does whatever the other nodes report."""
+        self._set_time(now_ms)
+        for region in self.regions:
+            hide_ended_lifetimes(region.store)
 
     def _send(self, names: list[bytes], steps: list[Step | None]) -> None:
         self.sent_ms.append(self._now_ms)

@@ -64,6 +64,11 @@ def has_known_race(case: Case) -> bool:
     has_ttl = "pexpire" in case.setup or any("pexpireat" in each for each in names)
     if has_ttl and any(each & {"set", "del"} for each in plain):
         return True
+    # A write after the expiry keeps its own TTL, or none, beside a renewal.
+    if case.expires_at >= 0 and any(
+        own & {*UPDATES.split()} and "pexpireat" in others for own, others in zip(plain, reversed(names), strict=True)
+    ):
+        return True
     for side, found in zip(case.sides, names, strict=True):
         found |= {"any", "ordered"} if any(map(is_ordered, side)) else {"any"}
     return any(

@@ -157,7 +157,7 @@ def test_common_sequences_fit_an_order(tmp_path, reads):
         (LIST, "rpush k x", "lpush k @ / lpush k @", "ltrim k 1 -1 / ltrim k 0 9", -1),
         (LIST, "", "rpush k @ / rpush k @", "rpush k @ / ltrim k 1 -1", -1),
         (STRING, "set k 9", "getset k @0 / incr k", "set k @", -1),
-        (STRING, f"set k 9 / {SOON}", f"{LATE} / incrby k @", f"{LATE} / incrby k @", 3),
+        (STRING, f"set k 9 / {SOON}", f"{LATE} / incrby k @", f"{LATE} / incrby k @", len(SUCCESSIVE)),
         (HASH, "hset k g 9", "hsetnx k f @", "hset k f @", -1),
         ("json.get k $.b", 'json.set k $ {"a":1}', "json.set k $ {} nx / json.set k $.b @", "json.del k $.a", -1),
         ("json.get k", 'json.set k $ {"a":1}', "json.set k $.b @", 'json.set k $ {"a":@}', -1),

@@ -1,0 +1,253 @@
+"""Editing a lifetime record; see record_edits.pxd."""
+
+from libc.stdint cimport UINT64_MAX, int64_t, uint32_t, uint64_t
+from libc.string cimport memset
+
+from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.state cimport (
+    ROLE_CLAIM, ROLE_EVICTION, ROLE_RUN, ROLE_SEALED_RUN, ROLE_SUMMARY, ROLE_TICK, Head, LifetimeRecord, TtlEntry,
+)
+from everwrite.crdt.ttl.entries cimport (
+    DERIVED_ENTRIES, MAY_COALESCE, REPLACES_OWN, REPLACES_OWN_RUNS, REPLACES_OWN_TTLS, put_lifetime_part,
+    reserve_ttl_entry, ttl_entry,
+)
+from everwrite.crdt.ttl.lifetimes cimport (
+    has_value, is_same_life, is_same_store, is_ttl_of, remaining_run, resolve_deadlines, resolve_lifetime, timestamp_at,
+)
+from everwrite.keys.delete_wins cimport stamp_basis
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ttl.hidden_writes cimport put_cut_elements
+from everwrite.util.coding cimport buffer_slice
+from everwrite.util.status cimport Status
+
+cdef enum:
+    REPORT_MS = 5000    # until another store reports that a key has expired, at most
+
+
+cdef int begin_edit(Keyspace keys, RecordEdit* edit, Dot dot) noexcept nogil:
+    memset(edit, 0, sizeof(RecordEdit))
+    edit.dot, edit.now_ms, edit.names_others = dot, dot.timestamp >> 16, True
+    edit.stable = min(stamp_basis(keys, buffer_slice(&keys.key), False), dot.timestamp)
+    keys.theirs.record.count = 0
+    if reserve_ttl_entry(&keys.head.record) or reserve_ttl_entry(&keys.theirs.record):
+        return Status.ERR_MEMORY
+    if not keys.head.has_record:
+        resolve_deadlines(&keys.head)
+    return Status.OK
+
+
+cdef TtlEntry* add_entry(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t until) noexcept nogil:
+    cdef LifetimeRecord* added = &keys.theirs.record
+    edit.status = edit.status or reserve_ttl_entry(added)
+    cdef TtlEntry* entry = &added.entries[added.count]
+    entry[0] = ttl_entry(role, edit.dot, life)
+    entry.until, entry.slot = until, <uint32_t>added.count
+    added.count += edit.status == Status.OK
+    return entry
+
+
+cdef void replace_all(Keyspace keys, int roles) noexcept nogil:
+    cdef size_t i
+    for i in range(keys.head.record.count + 1):
+        keys.head.record.entries[i].is_replaced |= roles >> keys.head.record.entries[i].role & 1
+
+
+cdef inline bint _may_be_missed(Keyspace keys, const TtlEntry* ttl) noexcept nogil:
+    """Whether a concurrent write of the lifetime may not have seen this TTL, so that its run cannot stand in."""
+    return dot_compare(ttl.life, ttl.dot) != 0 and not is_stable_dot(keys, ttl.dot)
+
+
+cdef inline bint _is_own_ended(const RecordEdit* edit, const TtlEntry* run, int role) noexcept nogil:
+    return run.dot.origin == edit.dot.origin and run.deadline <= edit.now_ms and not run.is_replaced and (
+        run.role == role or (run.role == ROLE_SEALED_RUN and role == ROLE_RUN)
+    )
+
+
+cdef bint _may_be_renewed(Keyspace keys, const RecordEdit* edit, const TtlEntry* run) noexcept nogil:
+    """Whether another store, which may be cut off, can have seen it live. A linked one reports when a key expires."""
+    cdef uint64_t previous_end = 0
+    cdef const TtlEntry* other
+    cdef Dot heard
+    cdef size_t i
+    for i in range(keys.head.record.count):
+        other = &keys.head.record.entries[i]
+        if _is_own_ended(edit, other, run.role) and max(other.since, other.upto) < run.since:
+            previous_end = max(previous_end, timestamp_at(other.deadline))
+    for i in range(keys.applied.size if run.life.timestamp else 0):
+        heard = keys.applied.dots[i]
+        if previous_end <= heard.timestamp + timestamp_at(REPORT_MS) and heard.timestamp < timestamp_at(run.deadline):
+            if not is_same_store(heard.origin, keys.own_origin):
+                return True
+    return False
+
+
+cdef void seal_runs(Keyspace keys, RecordEdit* edit, int role) noexcept nogil:
+    cdef Head* head = &keys.head
+    cdef uint64_t first = UINT64_MAX, last = 0
+    cdef bint is_sealed, has_work = False
+    cdef TtlEntry* run
+    cdef size_t i
+    for i in range(head.record.count):
+        run = &head.record.entries[i]
+        if _is_own_ended(edit, run, role):
+            first, last = min(first, run.since), max(last, run.since)
+    for i in range(head.record.count + DERIVED_ENTRIES if first < last else 0):
+        run = &head.record.entries[i]
+        is_sealed = i < head.record.count and _is_own_ended(edit, run, role) and first < run.since < last
+        run.cut = UINT64_MAX if is_sealed and not _may_be_renewed(keys, edit, run) else 0
+        has_work, edit.has_moved_cuts = has_work or (run.cut and run.life.timestamp), True
+    if not has_work:
+        return
+    cdef TtlEntry* sealed = add_entry(keys, edit, ROLE_CLAIM if role == ROLE_CLAIM else ROLE_SEALED_RUN, Dot(0, 0), 0)
+    sealed.since = UINT64_MAX
+    for i in range(head.record.count):
+        run = &head.record.entries[i]
+        if run.cut:
+            sealed.since, sealed.until = min(sealed.since, run.since), max(sealed.until, run.deadline)
+            sealed.upto = max(sealed.upto, run.dot.timestamp if run.role == ROLE_RUN else run.upto)
+            run.is_replaced = True
+    # Or a field that every lifetime writes would keep all its values during an outage.
+    if role == ROLE_RUN and head.lifetime.first_ended:
+        edit.status = edit.status or min(put_cut_elements(keys), 0)
+
+
+cdef bint _is_used(Keyspace keys, const RecordEdit* edit, const TtlEntry* ttl) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef const TtlEntry* run
+    cdef size_t i
+    for i in range(head.record.count + keys.theirs.record.count):
+        run = &head.record.entries[i] if i < head.record.count else &keys.theirs.record.entries[i - head.record.count]
+        if run.role >= ROLE_RUN and not run.is_replaced and is_same_life(run.life, ttl.life):
+            return True
+    if has_value(head) and not edit.ends_register and is_same_life(head.dot, ttl.life):
+        return True
+    return not edit.ends_content and is_same_life(remaining_run(head).life, ttl.life)
+
+
+cdef void _summarize(Keyspace keys, RecordEdit* edit, const TtlEntry* newest) noexcept nogil:
+    """Merge the origin's older unused TTLs for lifetimes of the same creator."""
+    cdef TtlEntry merged = ttl_entry(ROLE_SUMMARY, edit.dot, Dot(newest.life.origin, 0))
+    cdef TtlEntry* ttl
+    cdef size_t i
+    cdef int role
+    for role in range(ROLE_SUMMARY + 1):
+        for i in range(keys.head.record.count if role < ROLE_SUMMARY or merged.until else 0):
+            ttl = &keys.head.record.entries[i]
+            if ttl.role != role or ttl.is_replaced or ttl.life.origin != newest.life.origin:
+                continue
+            if ttl.dot.origin == edit.dot.origin if role == ROLE_SUMMARY else not _is_used(keys, edit, ttl) and (
+                edit.summarizes_all or (ttl.dot.origin == edit.dot.origin and dot_compare(ttl.life, newest.life) < 0)
+            ):
+                merged.life.timestamp = max(merged.life.timestamp, ttl.life.timestamp)
+                merged.until, ttl.is_replaced = max(merged.until, ttl.until), True
+    if merged.until:
+        add_entry(keys, edit, ROLE_SUMMARY, merged.life, merged.until)
+
+
+cdef void drop_unused_entries(Keyspace keys, RecordEdit* edit) noexcept nogil:
+    cdef Head* head = &keys.head
+    cdef TtlEntry* entry
+    cdef size_t i
+    for i in range(head.record.count):
+        entry = &head.record.entries[i]
+        # A claim may have writes at a replica that has collected their run.
+        entry.is_replaced |= ROLE_RUN <= entry.role < ROLE_CLAIM and not entry.has_content
+    # The newest first, so that one summary takes all that are older.
+    for i in reversed(range(head.record.count + 1)):
+        entry = &head.record.entries[i]
+        if entry.role == ROLE_TICK:
+            entry.is_replaced |= keys.theirs.record.count != 0
+        elif entry.role >= ROLE_RUN or entry.is_replaced:
+            continue
+        elif entry.role <= ROLE_EVICTION and _is_used(keys, edit, entry):
+            continue
+        elif entry.until <= edit.forgets_upto or not _may_be_missed(keys, entry):
+            entry.is_replaced = True
+        elif entry.life.origin == 0:
+            entry.is_replaced = edit.summarizes_all
+        elif entry.role != ROLE_SUMMARY and (entry.dot.origin == edit.dot.origin or edit.summarizes_all):
+            _summarize(keys, edit, entry)
+
+
+cdef inline bint _is_renewed_run(Keyspace keys, const TtlEntry* entry) noexcept nogil:
+    cdef const TtlEntry* added = keys.theirs.record.entries
+    return (
+        entry.role == ROLE_RUN and keys.theirs.record.count and added.role == ROLE_RUN
+        and entry.dot.origin == added.dot.origin and entry.since == added.since
+    )
+
+
+cdef bint _drops_ttl(Keyspace keys) noexcept nogil:
+    """Whether the edit leaves a lifetime without its TTL."""
+    cdef const TtlEntry* ttl
+    cdef size_t i, j
+    for i in range(keys.head.record.count + 1):
+        ttl = &keys.head.record.entries[i]
+        for j in range(keys.theirs.record.count + 1 if ttl.is_replaced and ttl.role <= ROLE_EVICTION else 0):
+            if j == keys.theirs.record.count:
+                return True
+            if is_ttl_of(&keys.theirs.record.entries[j], ttl.life):
+                break
+    return False
+
+
+cdef void _name_origins(Keyspace keys, RecordEdit* edit) noexcept nogil:
+    """A state may have brought the result of a compaction whose horizon this store has not reached."""
+    cdef Head* head = &keys.head
+    cdef TtlEntry* entry
+    cdef Dot upto
+    cdef bint is_needed
+    cdef size_t i, j
+    cdef bint drops_ttl = _drops_ttl(keys)
+    # The collected runs do no harm while their lifetime keeps a TTL.
+    for i in range(head.size if drops_ttl or edit.ends_content or not head.lifetime.deadline else 0):
+        upto = Dot(head.rows[i].origin, head.rows[i].context)
+        for j in range(head.record.count):
+            entry = &head.record.entries[j]
+            if entry.dot.origin == upto.origin and not entry.is_replaced:
+                upto.timestamp = min(upto.timestamp, entry.dot.timestamp - 1)
+        # The flags say the same of its own origin, unless that keeps an entry.
+        is_needed = upto.origin != edit.dot.origin or (drops_ttl and upto.timestamp < head.rows[i].context)
+        if is_needed and upto.timestamp and not is_stable_dot(keys, upto):
+            entry = add_entry(keys, edit, ROLE_TICK, upto, 0)
+            entry.dot, entry.slot = upto, 0
+
+
+cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept nogil:
+    cdef Head* head = &keys.head
+    cdef LifetimeRecord held = head.record
+    cdef int own = 0, kept = 0, action, actions = edit.actions
+    cdef uint64_t stable = 0 if actions & MAY_COALESCE else edit.stable
+    cdef bint replaces = False
+    cdef TtlEntry* entry
+    cdef size_t i
+    held.count += held.entries[held.count].until != 0     # with the TTL of release 0.6
+    for i in range(held.count):
+        entry = &held.entries[i]
+        entry.is_replaced &= edit.names_others or entry.dot.origin == edit.dot.origin or is_stable_dot(keys, entry.dot)
+        replaces |= entry.is_replaced
+        if not entry.is_replaced:
+            stable = min(stable, entry.dot.timestamp - 1)
+        if entry.dot.origin == edit.dot.origin and i < head.record.count:
+            action = REPLACES_OWN_RUNS if entry.role >= ROLE_RUN else REPLACES_OWN_TTLS
+            own, kept = own | action * entry.is_replaced, kept | action * (not entry.is_replaced)
+    actions |= (REPLACES_OWN if stable else own) & ~kept
+    if replaces and keys.theirs.record.count:
+        actions &= ~MAY_COALESCE
+    if edit.stable and edit.names_others and not actions & MAY_COALESCE and (replaces or keys.theirs.record.count):
+        _name_origins(keys, edit)
+    # It names only what nothing else replaces.
+    for i in range(head.record.count):
+        entry = &held.entries[i]
+        action = REPLACES_OWN_RUNS if entry.role >= ROLE_RUN else REPLACES_OWN_TTLS
+        if (entry.dot.origin == edit.dot.origin and actions & action) or _is_renewed_run(keys, entry) or (
+            entry.dot.timestamp <= stable and is_stable_dot(keys, entry.dot)
+        ):
+            entry.is_replaced = False
+    if edit.status == Status.OK and (replaces or keys.theirs.record.count or even_if_empty):
+        edit.status = put_lifetime_part(&keys.delta, actions, edit.dot, stable, &held, &keys.theirs.record)
+    for i in range(head.record.count + 1):
+        held.entries[i].is_replaced = False
+    if edit.has_moved_cuts:
+        resolve_lifetime(head)
+    return edit.status

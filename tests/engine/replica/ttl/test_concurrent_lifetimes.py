@@ -1,0 +1,214 @@
+"""Expired content does not return under the TTL of another lifetime."""
+
+import pytest
+
+from everwrite.bindings import access
+from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type
+from tests.engine.replica.ttl.test_hidden_writes import FILLER, deliver  # noqa: F401
+from tests.engine.replica.ttl.test_lifetime_records import KEY, STATE, at, sharing
+from tests.support.stores import collect_garbage, exchange, replayed, send_changes
+
+
+def assert_collected_alike(stores, read, expected):
+    exchange(*stores)
+    assert [read(db) for db in stores] == [expected] * len(stores)
+    assert replayed(stores[0]).digest() == stores[0].digest()
+    assert all(db.verify().ok for db in stores)
+    for _ in range(2):
+        collect_garbage(*stores)
+    assert [read(db) for db in stores] == [expected] * len(stores)
+
+
+def members(db):
+    return set(db.set(KEY))
+
+
+@pytest.mark.sample(default=8)
+@pytest.mark.parametrize("filler", [set(), FILLER], ids=["small", "large"])
+@pytest.mark.parametrize("lifetimes", [1, 2, 3, 12])
+def test_only_the_lifetime_that_was_extended_returns(deliver, lifetimes, filler):  # noqa: F811
+    a, b = sharing(2, (*filler, b"old", b"removed"))
+    a.expire(KEY, 10_000)
+    b.set(KEY).add(b"added")
+    b.set(KEY).remove(b"removed")
+    for window in range(1, lifetimes + 1):
+        at(20 * window, a, b)
+        b.set(KEY).add(b"window %d" % window, *filler)
+        if window < lifetimes:
+            b.expire(KEY, 10)
+    at(20 * lifetimes + 1, a, b)
+    a.expire(KEY, 10_000)
+    deliver(b, a)
+    expected = filler | {b"old", b"added", b"window %d" % lifetimes}
+    assert members(a) == expected
+    a.expire(KEY, 20_000)
+    assert_collected_alike([a, b], members, expected)
+    assert a.key_state(STATE).count(b"window") == 1
+
+
+@pytest.mark.sample(default=8)
+@every_type
+@every_path
+@pytest.mark.parametrize("created_at", [1, 3])
+@pytest.mark.parametrize("ttl", [1000, None])
+def test_an_expired_key_does_not_return_beside_a_namesake(update, read, meet, created_at, ttl):
+    a, b = sharing(2, keys=())
+    at(created_at, b)
+    update(b, 4)
+    if ttl:
+        b.expire(KEY, ttl)
+    at(2, a)
+    update(a, 1)
+    a.expire(KEY, 10)
+    at(20, a, b)
+    meet(a, b)
+    assert read(a) == read(b) == alone(update, read, 4)
+    update(a, 8)
+    a.expire(KEY, 2000)
+    assert_collected_alike([a, b], read, alone(update, read, 4, 8))
+
+
+def test_the_staggered_windows_of_two_limiters_do_not_add_up(deliver):  # noqa: F811
+    stores = sharing(2, keys=())
+    for second in range(0, 60, 5):
+        at(second, *stores)
+        db = stores[second // 5 % 2]
+        db.set(KEY).add(b"%d" % second)
+        db.expire(KEY, 9)
+    deliver(*stores)
+    assert_collected_alike(stores, members, {b"50", b"55"})
+
+
+def test_the_windows_of_several_nodes_do_not_return(deliver):  # noqa: F811
+    renewer, *others = stores = sharing(3)
+    renewer.persist(KEY)
+    for window in range(1, 5):
+        at(20 * window, *stores)
+        for db in others if window % 2 else others[::-1]:
+            db.set(KEY).add(b"%d in %d" % (db.store_id, window))
+            exchange(*others)
+        others[0].expire(KEY, 10)
+        exchange(*others)
+    deliver(others[1], renewer)
+    assert_collected_alike(stores, members, {b"old", b"2 in 4", b"3 in 4"})
+
+
+@pytest.mark.sample(default=6)
+@pytest.mark.parametrize("renewed", range(1, 10))
+def test_a_renewal_of_any_window_restores_it(deliver, renewed):  # noqa: F811
+    writer, renewer = stores = sharing(2, keys=())
+    for window in range(1, 11):
+        at(20 * window, *stores)
+        writer.set(KEY).add(b"%d" % window)
+        writer.expire(KEY, 10)
+        if window == renewed:
+            renewer[b"other"] = b""
+            exchange(writer, renewer)
+            renewer.persist(KEY)
+    deliver(writer, renewer)
+    assert_collected_alike(stores, members, {b"%d" % window for window in (renewed, 10)})
+
+
+def test_a_renewal_applies_to_all_lifetimes_that_show(deliver):  # noqa: F811
+    a, b, renewer = stores = sharing(3, keys=())
+    for second, db in enumerate((a, b)):
+        at(second, *stores)
+        db.set(KEY).add(b"%d" % second)
+        db.expire(KEY, 10)
+        send_changes(db, renewer)
+    renewer.expire(KEY, 1000)
+    b.set(KEY).add(b"unseen")
+    b.expire(KEY, 12)
+    at(20, *stores)
+    b.set(KEY).add(b"new")
+    deliver(b, renewer)
+    assert_collected_alike(stores, members, {b"0", b"1", b"unseen", b"new"})
+
+
+def test_a_renewal_holds_if_only_its_store_has_collected_the_creation(deliver):  # noqa: F811
+    a, b = stores = sharing(2, keys=())
+    b.set(KEY).add(b"old")
+    at(1, *stores)
+    b.expire(KEY, 9)
+    exchange(a, b)
+    a.raise_horizon(a.applied)
+    a.compact_all(keep_log=True)
+    a.expire(KEY, 1000)
+    b.set(KEY).add(b"added")
+    at(20, *stores)
+    b.set(KEY).add(b"new")
+    deliver(b, a)
+    assert_collected_alike(stores, members, {b"old", b"added", b"new"})
+
+
+def test_a_renewed_field_outlives_the_window_that_has_overwritten_it(deliver):  # noqa: F811
+    a, b = stores = sharing(2, keys=())
+    a.map(KEY)[b"user"] = b"Ada"
+    a.expire(KEY, 10)
+    exchange(a, b)
+    a.expire(KEY, 1000)
+    at(20, *stores)
+    b.map(KEY)[b"user"] = b"guest"
+    b.expire(KEY, 10)
+    at(40, *stores)
+    deliver(b, a)
+    assert_collected_alike(stores, lambda db: dict(db.map(KEY)), {b"user": b"Ada"})
+
+
+def test_a_renewed_count_outlives_the_window_that_has_followed_it(deliver):  # noqa: F811
+    a, b = stores = sharing(2, keys=())
+    access.increment(b, KEY, 100)
+    b.expire(KEY, 10)
+    exchange(a, b)
+    a.persist(KEY)
+    at(20, *stores)
+    access.increment(b, KEY, 1)
+    b.expire(KEY, 10)
+    at(40, *stores)
+    deliver(b, a)
+    exchange(a, b)
+    access.increment(b, KEY, 10)
+    assert_collected_alike(stores, lambda db: int(db[KEY]) // 10, 11)
+
+
+def window(db, number):
+    db.map(KEY)[b"field"] = b"%0100d" % number
+    db.map(KEY).increment(b"hits", 1)
+    db.expire(KEY, 10)
+
+
+def refill(db, number):
+    db.delete(KEY)
+    db.set(KEY).add(b"%d" % number)
+    db.expire(KEY, 100_000)
+
+
+def reset(db, _):
+    db[KEY] = b"0"
+    db.expire(KEY, 100_000)
+    access.increment(db, KEY, 1)
+
+
+@pytest.mark.parametrize("cycle", [window, refill, reset])
+@pytest.mark.parametrize("order", ["a", "ab", "aab"])
+def test_a_key_does_not_grow_with_its_lifetimes_while_a_store_is_away(cycle, order):
+    a, b, _ = sharing(3, keys=())
+    sizes = []
+    for number in range(90):
+        at(20 * number, a, b)
+        cycle(a if order[number % len(order)] == "a" else b, number)
+        exchange(a, b)
+        sizes.append(len(a.key_state(STATE)))
+    assert max(sizes[60:]) < max(sizes[:30]) + 50
+
+
+def test_a_lifetime_ends_on_time_while_a_store_is_away():
+    a, b, _ = sharing(3, keys=())
+    for db, seconds in ((a, 10), (b, 1000)):
+        db.set(KEY).add(b"%d" % seconds)
+        db.expire(KEY, seconds)
+    exchange(a, b)
+    for second, expected in ((9.999, {b"10", b"1000"}), (10, {b"1000"})):
+        at(second, a, b)
+        assert members(a) == members(b) == expected
+    assert a.digest() == b.digest()
