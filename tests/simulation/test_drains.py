@@ -67,7 +67,9 @@ def test_a_region_has_one_writer_throughout(monkeypatch, sizes, seed):
 
 
 @pytest.mark.parametrize("first", sized([2], range(3)))
-def test_a_pipeline_does_not_bypass_a_leader_that_has_not_heard_of_the_drain(first):
+def test_a_pipeline_does_not_bypass_a_leader_that_has_not_heard_of_the_drain(monkeypatch, first):
+    # Scripts would run at their home, which only a complete drain moves to the stand-in.
+    monkeypatch.setattr(ServingNode, "options", {"ordering": "local"})
     cluster = Drained((3, 1))
     node = cluster.nodes[first]
     homes = node.path.regions.homes
