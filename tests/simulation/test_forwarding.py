@@ -108,6 +108,18 @@ def test_a_third_region_relays_over_a_lost_link_before_clients_time_out(monkeypa
     assert cluster.unknown == []
 
 
+def test_a_node_relays_over_a_silent_link_without_a_timeout_of_its_own(monkeypatch):
+    monkeypatch.setattr(EngineDisk, "log_sizes", (1 << 20,))
+    cluster = Served((1, 1, 1), 0)
+    home, client, _ = cluster.nodes
+    assert cluster.ask(client, b"RPUSH", QUEUE, b"a") == 1
+    cluster.network.cut(home, client)
+    cluster.wait(2.2)
+    began = cluster.world.now
+    assert cluster.ask(client, b"LPOP", QUEUE) == b"a"
+    assert cluster.world.now - began < 2
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [2, 3, 5])
 def test_a_former_leader_that_returns_to_other_regions_first_delays_no_command(seed):
@@ -177,12 +189,13 @@ def test_a_script_on_its_way_to_a_busy_home_that_is_lost_runs_once(monkeypatch, 
 
 @pytest.mark.parametrize(("tunnelled", "may_relay"), [("", False), ("home", True), ("third", True)])
 def test_nothing_is_relayed_with_residency_rules_or_through_kafka(tunnelled, may_relay):
-    paths = HomePaths(lambda: {"home": [], "third": ["third/b"]}, tunnelled.__eq__, lambda: may_relay)
-    assert (paths.choose(0, "home", "a"), paths.is_relayed("home")) == (None, False)
+    paths = HomePaths(lambda: {"home": [], "third": ["third/b"]}, tunnelled.__eq__, lambda: may_relay, lambda *_: True)
+    assert (paths.choose(0, "home", "a"), paths.relays(0, "home")) == (None, [])
 
 
 def test_a_short_deadline_does_not_start_a_relay():
-    paths = HomePaths(lambda: {"home": ["home/a"], "third": ["third/b"]}, lambda _: False, lambda: True)
+    regions = {"home": ["home/a"], "third": ["third/b"]}
+    paths = HomePaths(regions.copy, lambda _: False, lambda: True, lambda *_: False)
     paths.failed(0.05, "home", paths.choose(0, "home", "a"), 0)
     assert paths.choose(1, "home", "a").node == "home/a"
     paths.failed(3, "home", paths.choose(1, "home", "a"), 1)
@@ -190,7 +203,7 @@ def test_a_short_deadline_does_not_start_a_relay():
 
 
 def test_only_the_silent_node_is_avoided_and_a_node_that_refuses_is_not_asked_again():
-    paths = HomePaths(lambda: {"home": ["home/a", "home/b", "home/c"]}, lambda _: False, lambda: False)
+    paths = HomePaths(lambda: {"home": ["home/a", "home/b", "home/c"]}, lambda _: False, bool, lambda *_: False)
     paths.failed(2, "home", paths.choose(0, "home", "a"), 0)
     assert paths.choose(3, "home", "b").node == "home/b"
     asked = []

@@ -295,7 +295,7 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     store, frontend = host.store, host.frontend
     parts = HomeParts(store, "local", {}, coordination, remote, arrivals=arrivals, changed=frontend.set_homes)
     homes, logs = parts.homes, RegionLogs(store, arrivals, coordination, remote, parts.homes, bool)
-    paths = HomePaths(dict, bool, bool)
+    paths = HomePaths(dict, bool, bool, lambda *_: False)
     forwarder = HomeForwarder(store, frontend, homes, logs, remote, paths, earliest_ms=int, is_served=bool)
     guard = FenceGuard(store, coordination, homes, Generations(homes.table))
     fetches = Fetches(

@@ -107,6 +107,12 @@ class LinkDriver:
             if now - session.opened_at >= self.settings.backoff_max:
                 peer.attempts = 0
 
+    def is_silent(self, now: float, region: str) -> bool:
+        """Whether this node has links with a region, and each of them has missed two heartbeats."""
+        links = (link for link in self.path.links.values() if (it := link.session.identity) and it.region == region)
+        heard_at = max((link.session.heard_at + self.rests.seconds(link) for link in links), default=now)
+        return now > heard_at + 2 * self.settings.heartbeat_interval
+
     def arrange(self, now: float, link: Receiver | Sender) -> bool:
         """Let a link carry what it should, or end it when this node doesn't follow the peer; False when it is over."""
         session = link.session

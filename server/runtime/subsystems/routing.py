@@ -147,7 +147,9 @@ class Routing:
             store, messaging.arrivals, coordination, remote, homes,
             lambda positions: transport.perform(replicator.request_backfills(trio.current_time(), positions)),
         )  # fmt: skip
-        paths = HomePaths(core.reachable_members, tunnelled, lambda: core.membership.relays_logs)
+        paths = HomePaths(
+            core.reachable_members, tunnelled, lambda: core.membership.relays_logs, replicator.driver.is_silent
+        )
         self.forwarder = HomeForwarder(
             store, frontend, homes, logs, remote, paths, earliest_ms=self._earliest_ms,
             is_served=lambda: replicator.version.current.release >= Release(0, 7) or bool(homes.table.order_moves()),

@@ -463,14 +463,14 @@ class HomeForwarder:
             if (later := await self._ask(shipment.home, Look(""))) is not None and later.status is Status.RAN:
                 frontier = frontier.after_failovers(later.frontier)
                 # A relay may pass requests on, and yet be unable to supply the log.
-                heard_at = heard_at if self._paths.is_relayed(shipment.home) else trio.current_time()
+                heard_at = heard_at if self._paths.relays(trio.current_time(), shipment.home) else trio.current_time()
         if (result.congested or result.status is Status.BEHIND) and trio.current_time() < began + KEEPING_UP_SECONDS:
             self._keeps_up_until[shipment.home] = trio.current_time() + 2 * KEEPING_UP_SECONDS
         return True
 
     def _via(self, home: str, frontier: Frontier) -> Frontier:
         """A frontier that says whether the logs between this region and a home have to be relayed."""
-        return replace(frontier, relayed=self._paths.is_relayed(home))
+        return replace(frontier, relayed=bool(self._paths.relays(trio.current_time(), home)))
 
     def relay_regions(self) -> list[str]:
         """The regions through which commands reach a home when its link is lost."""

@@ -29,7 +29,6 @@ class _Path:
     turn: int = 0
     failed_at: dict[str, float] = field(default_factory=dict)  # by node
     relay_until: float = -math.inf
-    is_relayed: bool = False
 
 
 class HomePaths:
@@ -37,6 +36,7 @@ class HomePaths:
 
     `regions()` gives the other regions' reachable nodes. A region that is `tunnelled` through Kafka takes no requests.
     `may_relay()`: whether third regions can also relay the logs that a command and its reply wait for.
+    `is_silent(now, region)` lets this node relay before one of its own requests has timed out.
     """
 
     def __init__(
@@ -44,8 +44,9 @@ class HomePaths:
         regions: Callable[[], Mapping[str, Sequence[str]]],
         tunnelled: Callable[[str], bool],
         may_relay: Callable[[], bool],
+        is_silent: Callable[[float, str], bool],
     ) -> None:
-        self._regions, self.tunnelled, self._may_relay = regions, tunnelled, may_relay
+        self._regions, self.tunnelled, self._may_relay, self._is_silent = regions, tunnelled, may_relay, is_silent
         self._paths = defaultdict[str, _Path](_Path)
 
     def nodes_of(self, region: str) -> Sequence[str]:
@@ -56,26 +57,22 @@ class HomePaths:
         """The other regions that can relay for this node."""
         return [*filter(self.nodes_of, self._regions())] if self._may_relay() else []
 
-    def is_relayed(self, home: str) -> bool:
-        """Whether a home's requests go through a third region, as of the last choice or failure."""
-        return self._paths[home].is_relayed
+    def relays(self, now: float, home: str) -> list[str]:
+        """The nodes of third regions that a home's requests go through; none while they go directly."""
+        is_cut = now < self._paths[home].relay_until or self._is_silent(now, home) or not self.nodes_of(home)
+        regions = self.relay_regions() if is_cut and not self.tunnelled(home) else ()
+        return [each for region in regions if region != home for each in self.nodes_of(region)]
 
     def choose(self, now: float, home: str, node: str) -> Hop | None:
         """The first hop of a request to a node of a home. None: there is no path."""
         path, nodes = self._paths[home], self.nodes_of(home)
-        relays = self._relays(home) if now < path.relay_until or not nodes else []
-        path.is_relayed = bool(relays)
-        if relays:
+        if relays := self.relays(now, home):
             return Hop(relays[path.turn % len(relays)], path.turn, is_relay=True)
         preferred = [each for each in nodes if now >= path.failed_at.get(each, -math.inf) + AVOID_SECONDS]
         if (named := f"{home}/{node}") in preferred:
             return Hop(named, path.turn)
         nodes = preferred or nodes
         return Hop(nodes[path.turn % len(nodes)], path.turn) if nodes else None
-
-    def _relays(self, home: str) -> list[str]:
-        regions = () if self.tunnelled(home) else self.relay_regions()
-        return [each for region in regions if region != home for each in self.nodes_of(region)]
 
     def onward(self, home: str, node: str, turn: int) -> str | None:
         """Where a relay sends a request. It avoids the named node, whose failure may be why the sender relays."""
@@ -90,7 +87,7 @@ class HomePaths:
         if hop.is_relay:
             path.relay_until = -math.inf
         elif now - sent_at >= SILENCE_SECONDS:
-            path.relay_until, path.is_relayed = now + RELAY_SECONDS, bool(self._relays(home))
+            path.relay_until = now + RELAY_SECONDS
 
     def refused(self, now: float, home: str, hop: Hop) -> None:
         """A request came back unserved. The hop may be cut off from its region, so the next one takes another."""
