@@ -175,7 +175,7 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     # The first change of a permanent replacement outlasts the TTL of the value that its last one defeats.
     cdef int64_t held_ms = deadline_before or keys.head.lifetime.next_end
     cdef bint was_mixed = _has_several_kinds(&keys.head)
-    cdef bint known, is_ending, evicted = head_evicted(&keys.head)
+    cdef bint known, was_ending = keys.head.lifetime.next_end != 0, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
     cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
     cdef uint64_t hinted_before = hinted_elements(keys), created = 0
@@ -247,8 +247,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if status >= 0:
         status = _store_head(keys, kind_before, deadline_before, place, item, created)
     cdef int64_t partial = head_partial_deadline(&keys.head)
-    if status >= 0 and partial != partial_before and keys.key.data[0] == SPACE_USER:
-        is_ending = keys.head.lifetime.next_end != 0
+    cdef bint is_ending = keys.head.lifetime.next_end != 0
+    if status >= 0 and (partial != partial_before or is_ending > was_ending) and keys.key.data[0] == SPACE_USER:
         status = _move_expiry(keys, partial_before, partial, head_deadline(&keys.head), ENDING_MARK * is_ending)
         status = status or (note_ending(keys, partial) if is_ending else Status.OK)
     return status

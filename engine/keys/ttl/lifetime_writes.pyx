@@ -103,9 +103,8 @@ cdef inline bint _may_end_with_ttl(const Change* change) noexcept nogil:
 cdef inline bint _only_writes_elements(const Change* change) noexcept nogil:
     """Spares most updates the parsing of their parts. Registers and removals of the key come first, and a TTL last."""
     cdef Reader r = reader_of(change.parts)
-    if get_u8(&r) != PART_ELEMENT or _may_end_with_ttl(change):
+    if get_u8(&r) != PART_ELEMENT or _may_end_with_ttl(change) or TRAITS[get_u8(&r)].rights:
         return False
-    get_u8(&r)      # the kind
     get_slice(&r)   # the name
     return get_u8(&r) & ELEMENT_WRITE
 
@@ -447,19 +446,11 @@ cdef int hide_ended_lifetimes(Keyspace keys) noexcept nogil:
     return end_edit(keys, &edit, False) or delta_end(keys) or 1
 
 
-cdef bint _has_live_run(const Head* head) noexcept nogil:
-    cdef size_t i
-    for i in range(head.record.count):
-        if head.record.entries[i].has_content and not head.record.entries[i].is_replaced:
-            return True
-    return _has_set_value(head)
-
-
 cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
     cdef Head* head = &keys.head
     cdef RecordEdit edit
     cdef TtlEntry* run
-    cdef bint is_recent
+    cdef bint is_recent, has_live_run = False
     cdef size_t i
     upto_ms = min(upto_ms, head.lifetime.hidden_upto)
     if keys.expired or not 0 < head.lifetime.first_ended <= upto_ms:
@@ -481,8 +472,9 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
             # A total that shows for the sake of its earlier one loses its run here, and must not become late by that.
             is_recent = run.role == ROLE_RUN and run.dot.timestamp >= timestamp_at(upto_ms + 1)
             run.is_replaced = run.role >= ROLE_RUN and run.deadline <= upto_ms and not is_recent
+            has_live_run |= run.has_content and not run.is_replaced
         edit.ends_content, edit.ends_register = head.lifetime.ends <= upto_ms, head.hides_register
-        edit.forgets_upto, edit.summarizes_all = upto_ms, not _has_live_run(head)
+        edit.forgets_upto, edit.summarizes_all = upto_ms, not (has_live_run or _has_set_value(head))
         drop_unused_entries(keys, &edit)
     status = end_edit(keys, &edit, keys.delta.size > empty)
     return status if status or keys.delta.size == empty else delta_end(keys) or 1

@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 
-from everwrite.crdt.change cimport CHANGE_FULL_STATE, ELEMENT_WRITE, Change, change_parse
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, ELEMENT_WRITE, PART_LIFETIME, Change, change_parse
 from everwrite.crdt.state cimport KIND_BOUNDED, USED_NAME
 from everwrite.keys.conflicts cimport increments_hide_bound
 from everwrite.keys.delete_wins cimport is_defeated
@@ -12,7 +12,7 @@ from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.keys.ttl.lifetime_writes cimport has_ended_lifetime, hide_ended_lifetimes
 from everwrite.replica.ttl.renumbering_repairs cimport is_own, may_renumber, renumbering_repair
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.coding cimport Slice, put_bytes, slice_of
 from everwrite.util.status cimport Status
 
 from everwrite.errors import ReadOnlyError, TooLargeError
@@ -28,10 +28,12 @@ def _restore_bound(Keyspace keys not None):
     It leaves the increments that hid the counter: they may follow a delete that has yet to arrive.
     """
     cdef bytes name = bytes(USED_NAME), amount = bytes(8)
+    cdef bytes no_run = bytes([PART_LIFETIME, 0, 0, 0, 0])     # which would keep a lifetime without writes alive
     if not keys.absent and increments_hide_bound(&keys.head):
         keys.errors.check(
             delta_begin(keys)
             or put_element(keys, KIND_BOUNDED, bytes_slice(name), ELEMENT_WRITE, bytes_slice(amount), 0, False)
+            or put_bytes(&keys.delta, <const unsigned char*>no_run, len(no_run) * keys.head.has_record)
             or delta_end(keys)
         )
 

@@ -57,6 +57,7 @@ def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(tmp_path, later,
         for region in every:
             region.store.enable_lifetime_records(finalized)
         east, west, third = every
+        seconds = 500 if finalized and later.endswith("del k") else seconds  # only the survivors are left
         for region in (east, west):
             region.run("multi / del k / rpush k a / expire k 500 / exec")
         third.after(east, west).run(f"del k / {later}")

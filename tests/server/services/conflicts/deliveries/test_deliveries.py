@@ -315,3 +315,19 @@ def test_a_ttl_of_the_deleted_value_brings_no_expired_refill_back(tmp_path, way)
     )
     ((shown, *_),) = outcomes(tmp_path, [History.parse("set", text)], way, *SCHEDULES["three regions"])
     assert (b"new" in shown, b"expired" in shown) == (True, False)
+
+
+@pytest.mark.slow
+def test_a_lifetime_that_ends_together_with_a_field_is_hidden_on_time(tmp_path):
+    text = "nothing; 0:A(hset k a 1) 1:B(hset k f 2 g 2 / hpexpire k 65000 fields 1 f / pexpire k 65000)"
+    ((before, after, _),) = outcomes(tmp_path, [History.parse("hash", text)], log)
+    assert (b"\ng\r" in before, b"\ng\r" in after, b"\na\r" in after) == (True, False, True)
+
+
+@pytest.mark.slow
+def test_the_repair_of_a_hidden_bound_keeps_no_lifetime_alive(tmp_path):
+    text = (
+        "nothing; 1:B(ew.bcounter j min 0 add @0 / rename j k) 2:A(incrby k @00)"
+        " 3:B(ew.bcounter k min 0 add @ / pexpire k 15000) 5:A(pexpire k 25000)"
+    )
+    assert differences(tmp_path, [History.parse("bounded counter", text)], 2, LAST_MEETING, "siblings") == {}
