@@ -4,13 +4,12 @@ from collections.abc import Collection
 
 from everwrite.bindings import access
 from everwrite.crdt.stability import INCARNATION_BITS, report_name
-from everwrite.crdt.ttl.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
+from everwrite.crdt.ttl.expiry_bound import ONLY_HIDE, decode_clock_report, expiry_bound
 from everwrite.replica.store import Store
 
 __all__ = ["expired_since", "reap_if_alone", "reap_stable", "repair_all", "tend"]
 
 _PORTION = 1000
-_ONLY_HIDE = ExpiryBound(0, {})  # the lifetimes that end beside longer ones
 
 
 def tend(store: Store) -> bool:
@@ -19,7 +18,7 @@ def tend(store: Store) -> bool:
         return False
     if store.repair_expiry(_PORTION) >= _PORTION:
         return True
-    return store.reap_expired(_PORTION, bound=None if _is_alone(store) else _ONLY_HIDE) >= _PORTION
+    return store.reap_expired(_PORTION, bound=None if _is_alone(store) else ONLY_HIDE) >= _PORTION
 
 
 def repair_all(store: Store) -> bool:

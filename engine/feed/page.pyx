@@ -21,7 +21,8 @@ from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
     KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_TICK, SPACE_USER, Element, Head, TtlEntry,
-    element_live, head_count, head_deadline, head_kind, head_live_kinds, head_string_live, head_ttl_dot, show_element,
+    element_live, head_count, head_deadline, head_hides_writes, head_kind, head_live_kinds, head_string_live,
+    head_ttl_dot, show_element,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.entries cimport DROPS_HIDDEN
@@ -115,9 +116,8 @@ cdef class Page:
         ):
             self._note_preview()
             return self._emit_whole(kind)
-        if _read_effects(change, &does) == DROPS_HIDDEN:
-            return 0
-        if _merges_lifetimes(head):
+        # Before a removal, a consumer that lags may not have heard that the writes were hidden.
+        if _read_effects(change, &does) == DROPS_HIDDEN or _merges_lifetimes(head):
             self._note_preview()
             return self._emit_whole(kind)
         named = _first_kind(does.written_kinds or does.named_kinds)
@@ -435,7 +435,7 @@ cdef bint _merges_lifetimes(const Head* head) noexcept:
     """Whether concurrent lifetimes have met in the key, so that a change may have hidden or revealed other writes."""
     cdef size_t i
     if head.has_register and not head.tombstone and newest_added(head).timestamp < head.dot.timestamp:
-        return False    # a SET is all that shows
+        return head_hides_writes(head)  # else a SET is all that has shown
     cdef const TtlEntry* entries = head.record.entries
     cdef bint has_ended = head.lifetime.first_ended != 0, is_concurrent = False
     for i in range(head.record.count):

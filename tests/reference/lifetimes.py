@@ -124,16 +124,10 @@ class View:
     def creator_of(self, life: Time | None) -> int | None:
         return next((each.region for each in self.updates if each.time == life), None)
 
-    def _summaries_of(self, life: Time | None) -> list[Ttl]:
-        """A region's summary has its longest summarized TTL, for all of a creator's lifetimes up to the last."""
-        merged = [each for each in self.summarized if self.creator_of(each.life) == self.creator_of(life)]
-        regions = {each.region for each in merged if each.life >= life}
-        return [replace(each, since=START, last=START) for each in merged if each.region in regions]
-
     def deadline_of(self, run: Run, time: Time | None = None) -> float:
         """Of the run's write at a time, by default of its last one."""
         time, ttls = time or run.last, self.ttls_of(run.life)
-        ttls = ttls or ([] if run.saw else self._summaries_of(run.life))
+        ttls = ttls or ([] if run.saw else [each for each in self.summarized if each.life == run.life])
         deadline = max((each.until if each.since <= time else each.since[0] for each in ttls), default=0)
         late = _late_from(ttls)
         # Late increments that saw no TTL end with it, or a rate limiter would become permanent.
@@ -224,13 +218,16 @@ class Replica:
     def _give_ttl(self, view, update, until):
         lives = {each.life for each in view.filled if view.deadline_of(each) > view.now_ms} | {self._life(view)}
         lives |= {view.register.time} if view.register in view.shown else set()
+        live = [each.since for each in view.ttls_of(view.rest.life) if each.until > view.now_ms]
+        has_ended = view.ttls_of(view.rest.life) and min(live, default=NEVER) > START
+        is_settled = self._is_settled(view) and not has_ended
         for life in lives:
             ttls = view.ttls_of(life)
             since = min([_late_from(ttls), *(each.since for each in ttls if each.until > view.now_ms)])
-            is_general = self._is_settled(view) or any(each.is_general for each in ttls)
+            is_general = is_settled or any(each.is_general for each in ttls)
             update.adds.append(Ttl(self.region, life, since, until, update.time, is_general))
             update.replaces.update(ttls)
-        if self._is_settled(view):
+        if is_settled:
             update.replaces |= {each for each in view.runs if self._is_stable(each.last)}
             if view.deadline == inf > until and not all(each.is_stable for each in self.updates):
                 self._claim(view, update, update.time, until)
@@ -262,7 +259,7 @@ class Replica:
                 update.replaces.add(ttl)
             elif is_emptied or (ttl in own and any(_is_older(view, ttl, each) for each in own)):
                 update.replaces.add(ttl)
-                update.summaries += [] if ttl.is_general else [replace(ttl, region=self.region)]
+                update.summaries += [] if ttl.is_general else [replace(ttl, since=START, last=START)]
 
     def _begin(self, view, update, *, keeps_ended):
         """What a write that begins a lifetime does to the earlier ones."""
@@ -277,7 +274,8 @@ class Replica:
 
     def _join(self, view, update):
         """A write joins the longest lifetime. It needs no run if all members know that the key is permanent."""
-        if view.deadline == inf and self._is_settled(view) and all(self._is_stable(each.last) for each in view.ttls):
+        is_known = not view.summarized and all(self._is_stable(each.last) for each in view.ttls)
+        if view.deadline == inf and self._is_settled(view) and is_known:
             update.replaces.update(view.runs, view.ttls)
             return
         own = [each for each in view.runs if each.region == self.region and not each.is_claim and each.life]

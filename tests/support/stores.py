@@ -9,7 +9,7 @@ from typing import Any
 
 from everwrite.api.database import Database, open_database
 from everwrite.crdt.partitions import PartitionSet
-from everwrite.crdt.ttl.expiry_bound import ExpiryBound
+from everwrite.crdt.ttl.expiry_bound import ONLY_HIDE
 from everwrite.integrity.log_archive import Replay, read_frames
 from tests.support.native import MemoryFiles
 from tests.support.sampling import sized
@@ -58,7 +58,7 @@ def stream_changes(sender: Database, receiver: Database) -> int:
 
 def hide_ended_lifetimes(store: Database) -> None:
     """What the timer of a store does when a lifetime ends beside a longer one."""
-    while store.reap_expired(1000, bound=ExpiryBound(0, {})) >= 1000:
+    while store.reap_expired(1000, bound=ONLY_HIDE) >= 1000:
         pass
 
 

@@ -12,7 +12,7 @@ import msgpack
 
 from everwrite.crdt.stability import InStreamReport, decode_report, stable_horizon
 
-__all__ = ["ClockReport", "ExpiryBound", "decode_clock_report", "expiry_bound"]
+__all__ = ["ONLY_HIDE", "ClockReport", "ExpiryBound", "decode_clock_report", "expiry_bound"]
 
 
 class ExpiryBound(NamedTuple):
@@ -23,6 +23,9 @@ class ExpiryBound(NamedTuple):
 
     before_ms: int
     seen: Mapping[int, int] | None
+
+
+ONLY_HIDE = ExpiryBound(0, {})  # removes nothing, but lifetimes still end beside longer ones
 
 
 class ClockReport(NamedTuple):

@@ -89,7 +89,7 @@ cdef End _end_of(const Head* head, const TtlEntry* run, uint64_t timestamp) noex
     for i in range(0 if end.late or run.until else head.record.count):
         entry = &head.record.entries[i]
         if entry.role == ROLE_SUMMARY and entry.life.origin == run.life.origin:
-            if run.life.timestamp <= entry.life.timestamp:
+            if entry.since <= run.life.timestamp <= entry.life.timestamp:
                 _add_ttl(&end, entry, timestamp)
     if timestamp < end.late or end.by.role == ROLE_EVICTION:
         return end

@@ -204,7 +204,7 @@ cdef int note_ending(Keyspace keys, int64_t deadline) noexcept nogil:
 
 
 cdef int _hide_endings(Keyspace keys, int limit, const ReapBound* bound) noexcept nogil:
-    """Go on through the index, up to the present. Returns the number of entries that it passed."""
+    """Go on through the index, up to the present. Returns more than `limit` if it has not got there."""
     cdef Buffer* cursor = &keys.ending_from
     cdef int64_t upto = keys.clock.now_ms()
     cdef int passed = 0
@@ -222,6 +222,7 @@ cdef int _hide_endings(Keyspace keys, int limit, const ReapBound* bound) noexcep
     while status > 0 and 0 < indexed_expiry(stored := keys.lsm.key(it)) <= upto:
         cursor.size = 0
         if (status := put_bytes(cursor, stored.data, stored.size)) or passed >= limit:
+            passed += 1
             break
         if keys.lsm.value(it).size == 8 and load_u64(keys.lsm.value(it).data) == ENDING_MARK:
             status = min(keys.begin(indexed_key(buffer_slice(cursor))), 0) or hide_ended_lifetimes(keys)
@@ -229,7 +230,7 @@ cdef int _hide_endings(Keyspace keys, int limit, const ReapBound* bound) noexcep
         status = keys.lsm.next(it) if status >= 0 else status
     if it != NULL:
         keys.lsm.iterator_free(it)
-    if status >= 0 and passed < limit:
+    if status >= 0 and passed <= limit:
         status = put_expiry_key(cursor, upto + 1, empty_slice())
     return status if status < 0 else passed
 
@@ -315,8 +316,8 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     if keys.errors.failed:
         return Status.ERR_FAILED
     cdef uint64_t changes = keys.local_changes
-    if (status := _hide_endings(keys, limit, bound)) < 0 or status >= limit:
-        return status
+    if (status := _hide_endings(keys, limit, bound)) < 0 or status > limit:
+        return min(status, limit)
     removed = <int>(keys.local_changes - changes)
     it = expiry_iterator(keys)
     if it == NULL:

@@ -21,6 +21,7 @@ from everwrite.util.coding cimport buffer_slice
 from everwrite.util.status cimport Status
 
 cdef enum:
+    SUMMARIES_MAX = 8   # of an origin, for one creator
     REPORT_MS = 5000    # until another store reports that a key has expired, at most
 
 
@@ -124,24 +125,27 @@ cdef bint _is_used(Keyspace keys, const RecordEdit* edit, const TtlEntry* ttl) n
     return not edit.ends_content and is_same_life(remaining_run(head).life, ttl.life)
 
 
-cdef void _summarize(Keyspace keys, RecordEdit* edit, const TtlEntry* newest) noexcept nogil:
-    """Merge the origin's older unused TTLs for lifetimes of the same creator."""
-    cdef TtlEntry merged = ttl_entry(ROLE_SUMMARY, edit.dot, Dot(newest.life.origin, 0))
-    cdef TtlEntry* ttl
-    cdef size_t i
-    cdef int role
-    for role in range(ROLE_SUMMARY + 1):
-        for i in range(keys.head.record.count if role < ROLE_SUMMARY or merged.until else 0):
-            ttl = &keys.head.record.entries[i]
-            if ttl.role != role or ttl.is_replaced or ttl.life.origin != newest.life.origin:
-                continue
-            if ttl.dot.origin == edit.dot.origin if role == ROLE_SUMMARY else not _is_used(keys, edit, ttl) and (
-                edit.summarizes_all or (ttl.dot.origin == edit.dot.origin and dot_compare(ttl.life, newest.life) < 0)
-            ):
-                merged.life.timestamp = max(merged.life.timestamp, ttl.life.timestamp)
-                merged.until, ttl.is_replaced = max(merged.until, ttl.until), True
-    if merged.until:
-        add_entry(keys, edit, ROLE_SUMMARY, merged.life, merged.until)
+cdef void _summarize(Keyspace keys, RecordEdit* edit, TtlEntry* ttl) noexcept nogil:
+    """Replace an unused TTL, unless it is its origin's newest one for a lifetime of that creator."""
+    cdef bint is_older = edit.summarizes_all
+    cdef TtlEntry* other
+    cdef size_t i, summaries = 0
+    for i in range(keys.head.record.count):
+        other = &keys.head.record.entries[i]
+        if other.dot.origin == edit.dot.origin and other.life.origin == ttl.life.origin and not other.is_replaced:
+            summaries += other.role == ROLE_SUMMARY
+            if other.role <= ROLE_EVICTION and other.life.timestamp > ttl.life.timestamp:
+                is_older |= not _is_used(keys, edit, other)
+    if not is_older:
+        return
+    cdef TtlEntry* summary = add_entry(keys, edit, ROLE_SUMMARY, ttl.life, ttl.until)
+    summary.since, ttl.is_replaced = ttl.life.timestamp, True
+    # A merged summary also covers the lifetimes in between, which may have had no TTL.
+    for i in range(keys.head.record.count if summaries >= SUMMARIES_MAX else 0):
+        other = &keys.head.record.entries[i]
+        if other.role == ROLE_SUMMARY and other.dot.origin == edit.dot.origin and other.life.origin == ttl.life.origin:
+            summary.since, summary.until = min(summary.since, other.since), max(summary.until, other.until)
+            summary.life.timestamp, other.is_replaced = max(summary.life.timestamp, other.life.timestamp), True
 
 
 cdef void drop_unused_entries(Keyspace keys, RecordEdit* edit) noexcept nogil:
@@ -152,7 +156,7 @@ cdef void drop_unused_entries(Keyspace keys, RecordEdit* edit) noexcept nogil:
         entry = &head.record.entries[i]
         # A claim may have writes at a replica that has collected their run.
         entry.is_replaced |= ROLE_RUN <= entry.role < ROLE_CLAIM and not entry.has_content
-    # The newest first, so that one summary takes all that are older.
+    # The newest first: whether it stays decides on the older ones.
     for i in reversed(range(head.record.count + 1)):
         entry = &head.record.entries[i]
         if entry.role == ROLE_TICK:

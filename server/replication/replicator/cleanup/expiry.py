@@ -15,7 +15,7 @@ from everwrite.bindings.expired_keys import count_expired, reap_some
 from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.stability import report_name
-from everwrite.crdt.ttl.expiry_bound import ExpiryBound, expiry_bound
+from everwrite.crdt.ttl.expiry_bound import ONLY_HIDE, ExpiryBound, expiry_bound
 from everwrite.keys.ttl.expiry import ReapScan
 from everwrite.replica.store import clock_of
 from everwrite.server.replication.protocol.reports import Reporter
@@ -96,7 +96,7 @@ class Expiry:
             self._read_reports(database, due=due)
             self._follow_absence(database)
             self._follow_rules(now, database)
-        bound, commit = self._bound if due else None, database.durability != "always"
+        bound, commit = (self._bound or ONLY_HIDE) if due else None, database.durability != "always"
         if bound is not None and until_ms < bound.before_ms:
             bound = bound._replace(before_ms=int(until_ms))
         removed = 0 if bound is None else database.reap_expired(limit, bound=bound, commit=commit, scan=self._scan)

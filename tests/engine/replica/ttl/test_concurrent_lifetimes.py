@@ -2,10 +2,11 @@
 
 import pytest
 
+from everwrite.api.database import open_database
 from everwrite.bindings import access
 from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type
 from tests.engine.replica.ttl.test_hidden_writes import FILLER, deliver  # noqa: F401
-from tests.engine.replica.ttl.test_lifetime_records import KEY, STATE, at, sharing
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, sharing
 from tests.support.stores import collect_garbage, exchange, replayed, send_changes
 
 
@@ -194,12 +195,12 @@ def reset(db, _):
 def test_a_key_does_not_grow_with_its_lifetimes_while_a_store_is_away(cycle, order):
     a, b, _ = sharing(3, keys=())
     sizes = []
-    for number in range(90):
+    for number in range(120):
         at(20 * number, a, b)
         cycle(a if order[number % len(order)] == "a" else b, number)
         exchange(a, b)
         sizes.append(len(a.key_state(STATE)))
-    assert max(sizes[60:]) < max(sizes[:30]) + 50
+    assert max(sizes[60:]) < max(sizes[:60]) + 50
 
 
 def test_a_lifetime_ends_on_time_while_a_store_is_away():
@@ -212,3 +213,32 @@ def test_a_lifetime_ends_on_time_while_a_store_is_away():
         at(second, a, b)
         assert members(a) == members(b) == expected
     assert a.digest() == b.digest()
+
+
+def test_the_smallest_steps_get_past_an_ending():
+    a, b = sharing(2, keys=())
+    a.put(b"text", b"", ttl=1)
+    a.set(KEY).add(b"short")
+    a.expire(KEY, 2)
+    b.set(KEY).add(b"long")
+    exchange(a, b)
+    a.set_time(NOW_MS + 10_000)
+    assert 0 in [a.reap_expired(1) for _ in range(30)]
+    assert (members(a), a.key_count()) == ({b"long"}, 2)
+
+
+@pytest.mark.parametrize("is_collected", [False, True])
+def test_the_feed_restates_a_key_of_which_a_lifetime_has_ended(tmp_path, is_collected):
+    (b,) = sharing(1, keys=())
+    with open_database(tmp_path, "os", background=False, now_ms=NOW_MS) as a:
+        exchange(a, b)
+        access.increment(a, KEY, 5)
+        a.expire(KEY, 2)
+        at(1, a, b)
+        b[KEY] = b"100"
+        exchange(a, b)
+        feed = a.watch()
+        at(5, a, b)
+        for _ in range(2 * is_collected):
+            collect_garbage(a, b)
+        assert [(each.op, each.value) for each in feed.poll(0)][-1] == ("set", b"100")
