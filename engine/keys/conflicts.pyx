@@ -63,7 +63,8 @@ cdef int64_t _expiry_after(const Change* delta, int64_t held_ms) noexcept nogil:
 cdef void note_expiry_times(Keyspace keys, size_t start, const Change* change, int64_t held_ms) noexcept nogil:
     cdef Reader r = reader_of(slice_of(keys.notes.taken.data + start, keys.notes.taken.size - start))
     cdef bint arrived, is_state = change.flags & CHANGE_FULL_STATE
-    cdef int64_t arrived_ms = head_deadline(&keys.theirs) if is_state else _expiry_after(change, held_ms)
+    cdef int64_t kept_ms = 0 if keys.head.lifetime.has_content and not head_deadline(&keys.head) else held_ms
+    cdef int64_t arrived_ms = head_deadline(&keys.theirs) if is_state else _expiry_after(change, kept_ms)
     cdef Dot loser
     cdef int rule
     while reader_left(&r):

@@ -1,6 +1,6 @@
 """Joining changes; see merge.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
@@ -172,8 +172,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
     cdef int64_t partial_before = head_partial_deadline(&keys.head)
-    # The first change of a permanent replacement outlasts the TTL of the value that its last one defeats.
-    cdef int64_t held_ms = deadline_before or keys.head.lifetime.next_end
+    # For the journal: also the TTL of a deleted value, or of one beside a permanent replacement that is arriving.
+    cdef int64_t held_ms = deadline_before or keys.head.lifetime.next_end or keys.head.lifetime.ends % INT64_MAX
     cdef bint was_mixed = _has_several_kinds(&keys.head)
     cdef bint known, was_ending = keys.head.lifetime.next_end != 0, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))

@@ -24,9 +24,8 @@ def test_a_region_that_is_cut_off_does_not_destroy_an_extended_key(connected_lab
     assert us.sadd("ttl:cart", "milk") == 1
     lab.heal()
     same_everywhere(lab, lambda client: client.get("ttl:session"), b"data")
-    same_everywhere(
-        lab, lambda client: (client.smembers("ttl:cart"), client.ttl("ttl:cart") > 0), ({b"tea", b"milk"}, True)
-    )
+    # The milk began a lifetime without a TTL.
+    same_everywhere(lab, lambda client: (client.smembers("ttl:cart"), client.ttl("ttl:cart")), ({b"tea", b"milk"}, -1))
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from itertools import count
 import pytest
 from click.testing import CliRunner
 
+from everwrite.bindings import siblings
 from everwrite.server.tools.cmdline.conflicts import conflicts
 from tests.support.regions import Region, regions
 from tests.support.stores import exchange, join_state, send_changes
@@ -19,8 +20,10 @@ REPLACE_FOR_GOOD = "sadd from {v} / rename from {k}"
 @pytest.fixture
 def both(server, tmp_path):
     """The node, and another region."""
-    with server.connect() as peer, regions(tmp_path, 1) as (other,):
+    with server.connect() as peer, regions(tmp_path, 1, shared=True) as (other,):
+        siblings.set_peers(server.node.store, other_regions=True)
         yield Region(server.node, peer), other
+        siblings.set_peers(server.node.store, other_regions=False)
 
 
 def restore(server, key):
@@ -38,7 +41,7 @@ def restore(server, key):
         ("set {k} {v} ex {ttl}", "set {k} {v} ex {ttl}", 1), ("set {k} {v} ex {ttl}", "set {k} {v}", 1),
         ("set {k} {v}", "set {k} {v} ex {ttl}", 2), ("set {k} {v}", "set {k} {v}", 0),
         ("set {k} {v} ex {ttl}", "set {k} {v} / del {k}", 1), (REPLACE, REPLACE_FOR_GOOD, 1),
-        (REPLACE_FOR_GOOD, REPLACE, 2), ("sadd {k} {v}", "set {k} {v} ex {ttl}", 2),
+        (REPLACE_FOR_GOOD, REPLACE, 2), ("sadd {k} {v}", "set {k} {v} ex {ttl}", 0),
     ],
 )  # fmt: skip
 def test_a_restored_value_expires(server, both, lost, won, hours, loses_here, by_state):
