@@ -5,7 +5,7 @@ import pytest
 from everwrite.api.database import open_database
 from everwrite.bindings import access
 from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type
-from tests.engine.replica.ttl.test_hidden_writes import FILLER, deliver  # noqa: F401
+from tests.engine.replica.ttl.test_hidden_writes import FILLER
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, sharing
 from tests.support.stores import collect_garbage, exchange, replayed, send_changes
 
@@ -27,7 +27,7 @@ def members(db):
 @pytest.mark.sample(default=8)
 @pytest.mark.parametrize("filler", [set(), FILLER], ids=["small", "large"])
 @pytest.mark.parametrize("lifetimes", [1, 2, 3, 12])
-def test_only_the_lifetime_that_was_extended_returns(deliver, lifetimes, filler):  # noqa: F811
+def test_only_the_lifetime_that_was_extended_returns(deliver, lifetimes, filler):
     a, b = sharing(2, (*filler, b"old", b"removed"))
     a.expire(KEY, 10_000)
     b.set(KEY).add(b"added")
@@ -69,7 +69,7 @@ def test_an_expired_key_does_not_return_beside_a_namesake(update, read, meet, cr
     assert_collected_alike([a, b], read, alone(update, read, 4, 8))
 
 
-def test_the_staggered_windows_of_two_limiters_do_not_add_up(deliver):  # noqa: F811
+def test_the_staggered_windows_of_two_limiters_do_not_add_up(deliver):
     stores = sharing(2, keys=())
     for second in range(0, 60, 5):
         at(second, *stores)
@@ -80,7 +80,7 @@ def test_the_staggered_windows_of_two_limiters_do_not_add_up(deliver):  # noqa: 
     assert_collected_alike(stores, members, {b"50", b"55"})
 
 
-def test_the_windows_of_several_nodes_do_not_return(deliver):  # noqa: F811
+def test_the_windows_of_several_nodes_do_not_return(deliver):
     renewer, *others = stores = sharing(3)
     renewer.persist(KEY)
     for window in range(1, 5):
@@ -96,7 +96,7 @@ def test_the_windows_of_several_nodes_do_not_return(deliver):  # noqa: F811
 
 @pytest.mark.sample(default=6)
 @pytest.mark.parametrize("renewed", range(1, 10))
-def test_a_renewal_of_any_window_restores_it(deliver, renewed):  # noqa: F811
+def test_a_renewal_of_any_window_restores_it(deliver, renewed):
     writer, renewer = stores = sharing(2, keys=())
     for window in range(1, 11):
         at(20 * window, *stores)
@@ -110,7 +110,7 @@ def test_a_renewal_of_any_window_restores_it(deliver, renewed):  # noqa: F811
     assert_collected_alike(stores, members, {b"%d" % window for window in (renewed, 10)})
 
 
-def test_a_renewal_applies_to_all_lifetimes_that_show(deliver):  # noqa: F811
+def test_a_renewal_applies_to_all_lifetimes_that_show(deliver):
     a, b, renewer = stores = sharing(3, keys=())
     for second, db in enumerate((a, b)):
         at(second, *stores)
@@ -126,7 +126,7 @@ def test_a_renewal_applies_to_all_lifetimes_that_show(deliver):  # noqa: F811
     assert_collected_alike(stores, members, {b"0", b"1", b"unseen", b"new"})
 
 
-def test_a_renewal_holds_if_only_its_store_has_collected_the_creation(deliver):  # noqa: F811
+def test_a_renewal_holds_if_only_its_store_has_collected_the_creation(deliver):
     a, b = stores = sharing(2, keys=())
     b.set(KEY).add(b"old")
     at(1, *stores)
@@ -142,7 +142,7 @@ def test_a_renewal_holds_if_only_its_store_has_collected_the_creation(deliver): 
     assert_collected_alike(stores, members, {b"old", b"added", b"new"})
 
 
-def test_a_renewed_field_outlives_the_window_that_has_overwritten_it(deliver):  # noqa: F811
+def test_a_renewed_field_outlives_the_window_that_has_overwritten_it(deliver):
     a, b = stores = sharing(2, keys=())
     a.map(KEY)[b"user"] = b"Ada"
     a.expire(KEY, 10)
@@ -156,7 +156,7 @@ def test_a_renewed_field_outlives_the_window_that_has_overwritten_it(deliver):  
     assert_collected_alike(stores, lambda db: dict(db.map(KEY)), {b"user": b"Ada"})
 
 
-def test_a_renewed_count_outlives_the_window_that_has_followed_it(deliver):  # noqa: F811
+def test_a_renewed_count_outlives_the_window_that_has_followed_it(deliver):
     a, b = stores = sharing(2, keys=())
     access.increment(b, KEY, 100)
     b.expire(KEY, 10)

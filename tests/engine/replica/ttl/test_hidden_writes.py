@@ -3,46 +3,12 @@
 import pytest
 
 from everwrite.bindings import access
-from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old
-from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
-from tests.support.small_parts import use_small_parts
-from tests.support.stores import collect_garbage, exchange, open_store, replayed, send_changes
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, sharing
+from tests.support.stores import collect_garbage, exchange, replayed, send_changes
 
 SECRET = b"expired secret"
 FILLER = {b"%0200d" % number for number in range(40)}
-
-
-def resync_in_steps(sender, receiver):
-    join_in_steps(receiver)
-    for batch in sender.resync_batches(receiver.applied):
-        while (joining := receiver.apply_batch(batch)) is not None:
-            joining.step()
-
-
-def relayed(first, second):
-    def deliver(sender, receiver):
-        with open_store(9, now_ms=sender.wall_ms()) as relay:
-            first(sender, relay)
-            second(relay, receiver)
-
-    return deliver
-
-
-WAYS = {
-    "log": send_changes,
-    "resync": resync,
-    "resync in steps": resync_in_steps,
-    "log, then resync": relayed(send_changes, resync),
-    "two resyncs": relayed(resync_in_steps, resync),
-}
-
-
-@pytest.fixture(params=WAYS)
-def deliver(request, monkeypatch):
-    if request.param in ("resync in steps", "two resyncs"):
-        use_small_parts(monkeypatch, 500)
-    return WAYS[request.param]
 
 
 @pytest.mark.parametrize("count", [40, pytest.param(8000, marks=pytest.mark.slow)])
