@@ -234,6 +234,8 @@ def test_an_evicted_key_is_removed_once_no_region_can_keep_it(volatile):
 
 def test_numbers_are_stamped_alike_on_the_fast_path(three):
     east, west, _ = three
+    # A state stores differences between timestamps, whose size depends on when the millisecond changes.
+    east.store.set_time(east.store.now_ms())
     for script in ("incr K / incrby K 5", "set K 1 / set K 2", "set K text / set K 3 / set K text"):
         # A key of 256 bytes takes the general path.
         keys = [script[-1] * size for size in (255, 256)]
