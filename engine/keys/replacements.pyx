@@ -21,16 +21,14 @@ from everwrite.keys.elements cimport merge_element
 from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.types.strings.bit_writes cimport show_with_bits, size_with_bits
+from everwrite.types.hashes.field_ttls cimport loaded_field_deadline, put_kept_field_ttl
+from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.types.strings.siblings cimport acts_as_string
 from everwrite.types.strings.strings cimport set_register
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_slice, slice_of,
 )
 from everwrite.util.status cimport Status
-
-cdef enum:
-    REFILLED_BITMAP_BYTES_MAX = 1 << 20     # a larger one stays a set of bit writes
 
 
 cdef struct Losses:
@@ -149,7 +147,7 @@ cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after, bint replaces) 
     if kind == Kind.KIND_STRING:
         return _write_string_whole(keys, key)
     # A losing replacement keeps its increments, so they become plain values.
-    if TRAITS[kind].counters and TRAITS[kind].named and not (keys.head.field_deadline or lacks_increments(keys)):
+    if TRAITS[kind].counters and TRAITS[kind].named and not lacks_increments(keys):
         status = _write_totals(keys, kind)
     return status or op_end_replacement(keys, key, after)
 
@@ -159,10 +157,7 @@ cdef int _write_string_whole(Keyspace keys, Slice key) noexcept nogil:
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
     cdef Buffer copy
     cdef Slice value
-    if head_count(&keys.head, Kind.KIND_BITS):
-        if size_with_bits(keys, keys.head.value) > REFILLED_BITMAP_BYTES_MAX:
-            return Status.OK
-    elif own == NULL or not row_live(own):
+    if not head_count(&keys.head, Kind.KIND_BITS) and (own == NULL or not row_live(own)):
         return Status.OK
     cdef int status = show_with_bits(keys, &value)
     buffer_init(&copy)
@@ -173,10 +168,11 @@ cdef int _write_string_whole(Keyspace keys, Slice key) noexcept nogil:
 
 
 cdef int _write_totals(Keyspace keys, int kind) noexcept nogil:
-    """Overwrite the loaded key's elements that have increments with their values."""
+    """Overwrite the loaded key's elements that have increments with their values, and keep their TTLs."""
     cdef uint8_t text[SHOWN_BYTES]
     cdef Walk walk
     cdef Slice name, value = slice_of(text, SCORE_SIZE)
+    cdef int64_t deadline
     cdef int status = delta_begin(keys)
     cdef size_t empty = keys.delta.size
     if status < 0:
@@ -190,6 +186,9 @@ cdef int _write_totals(Keyspace keys, int kind) noexcept nogil:
                 store_score(text, element_score(&keys.element))
             else:
                 show_element(&keys.element, <char*>text, &value)
-            status = put_element(keys, kind, name, ELEMENT_WRITE, value, 0, True)
+            deadline = loaded_field_deadline(keys, name) if kind == Kind.KIND_MAP else 0
+            status = <int>min(deadline, 0) or put_element(keys, kind, name, ELEMENT_WRITE, value, 0, True)
+            if status == Status.OK and deadline:
+                status = put_kept_field_ttl(keys, name, deadline)
     walk_free(&walk, keys.lsm)
     return min(status, 0) if status < 0 or keys.delta.size == empty else delta_end(keys)

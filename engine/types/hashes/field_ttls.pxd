@@ -14,6 +14,7 @@ cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadl
 # As `Keyspace.load_as`, but 0 also for a field that is not live or has expired.
 cdef int load_field(Keyspace keys, Slice key, Slice field) noexcept nogil
 cdef int load_live_field(Keyspace keys, Slice field) noexcept nogil  # the same, of the loaded key
+cdef int64_t loaded_field_deadline(Keyspace keys, Slice field) noexcept nogil  # of `keys.element`; 0: none
 # As `Keyspace.begin_as`, before an update of the fields names[0], names[step]...: first removes the expired ones,
 # with their TTLs. With `creates`, an increment starts absent ones anew, without an old or concurrent TTL.
 cdef int begin_fields(

@@ -36,7 +36,7 @@ cdef enum:
     ORPHAN_BYTES_MAX = 1 << 20
 
 
-cdef int64_t _loaded_deadline(Keyspace keys, Slice field) noexcept nogil:
+cdef int64_t loaded_field_deadline(Keyspace keys, Slice field) noexcept nogil:
     if keys.head.field_deadline == 0:
         return 0
     return field_deadline(keys.lsm, keys.loaded_key(), field, &keys.element)
@@ -46,7 +46,7 @@ cdef int _loaded_has_expired(Keyspace keys, Slice field) noexcept nogil:
     cdef int64_t deadline
     if keys.head.field_deadline == 0 or not fields_due(&keys.head, keys.field_time()):
         return 0
-    deadline = _loaded_deadline(keys, field)
+    deadline = loaded_field_deadline(keys, field)
     return <int>deadline if deadline <= 0 else deadline <= keys.field_time()
 
 
@@ -65,7 +65,7 @@ cdef int load_live_field(Keyspace keys, Slice field) noexcept nogil:
 
 cdef int op_field_deadline(Keyspace keys, Slice key, Slice field, int64_t* deadline_ms) noexcept nogil:
     cdef int status = load_field(keys, key, field)
-    deadline_ms[0] = _loaded_deadline(keys, field) if status > 0 else 0
+    deadline_ms[0] = loaded_field_deadline(keys, field) if status > 0 else 0
     return <int>deadline_ms[0] if deadline_ms[0] < 0 else status
 
 
@@ -87,7 +87,7 @@ cdef int _put_counting_run(Keyspace keys, Slice field) noexcept nogil:
     if keys.expired or head_find(&keys.head, KIND_FIELD_TTL) == NULL or not shares_lifetimes(keys, keys.loaded_key()):
         return Status.OK
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
-    if deadline <= 0 or (deadline := _loaded_deadline(keys, field)) < 0:
+    if deadline <= 0 or (deadline := loaded_field_deadline(keys, field)) < 0:
         return <int>deadline
     cdef const Row* own = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
     if own != NULL and row_live(own) and field_run_deadline(&keys.element, own) == (deadline or INT64_MAX):
@@ -162,7 +162,7 @@ cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil:
     if show_element(element, keys.text, &shown) != 1 or not parse_fixed(shown, &number):
         return put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True) or put_field_ttl(keys, field, 0)
     # Concurrent increments survive, and must still expire. A floor at this update shows when all have arrived.
-    cdef int64_t deadline = _loaded_deadline(keys, field)
+    cdef int64_t deadline = loaded_field_deadline(keys, field)
     if deadline > 0:
         own = rows_insert(&element.rows, &element.row_count, &element.row_capacity, keys.own_origin)
         if own == NULL:
@@ -236,7 +236,7 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
 cdef int _put_value_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
     if deadline > 0:
-        deadline = _loaded_deadline(keys, field)
+        deadline = loaded_field_deadline(keys, field)
     cdef int status = <int>min(deadline, 0)
     if deadline > 0:
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)

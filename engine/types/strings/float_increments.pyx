@@ -8,7 +8,6 @@ from libc.stdlib cimport strtold
 from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_FLOORS, put_counter
-from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_MAP, KIND_MULTI, KIND_STRING, MAX_KEY, Row, decimal_sum, head_count, head_deadline,
     row_amount, rows_find, show_element,
@@ -17,7 +16,7 @@ from everwrite.types.strings.bit_writes cimport op_fold_bits
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_floor_anew, put_removals,
 )
-from everwrite.types.hashes.field_ttls cimport begin_fields, increment_field, put_kept_field_ttl
+from everwrite.types.hashes.field_ttls cimport begin_fields, increment_field, loaded_field_deadline, put_kept_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.strings.strings cimport op_get, op_set, set_register
 from everwrite.util.coding cimport Slice, empty_slice, put_u8, slice_of
@@ -166,7 +165,7 @@ cdef int op_map_increment_float(
 
 cdef int _write_field(Keyspace keys, Slice field, Slice value) noexcept nogil:
     """Replace the loaded field's value and keep its TTL."""
-    cdef int64_t deadline = 0 if keys.absent else field_deadline(keys.lsm, keys.loaded_key(), field, &keys.element)
+    cdef int64_t deadline = 0 if keys.absent else loaded_field_deadline(keys, field)
     cdef int status = <int>deadline if deadline < 0 else delta_begin(keys)
     status = status or put_removals(keys, KIND_MAP)
     status = status or keys.load_element(KIND_MAP, field)

@@ -219,7 +219,7 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     cdef bint writes = command.family == Family.FAMILY_WRITE or command.atomic
     cdef int status = Status.OK
     cdef Fault* fault = last_fault()
-    cdef bint checked = store.log.guard.checks_local, may_miss
+    cdef bint checked = store.log.guard.checks_local, may_miss, is_refused
     cdef const char* refusal
     call.command = command
     call.scratch.size = 0
@@ -253,10 +253,12 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
         elif _has_disk_fault(fault):
             # Another replica would have succeeded, so a transaction or script must not go on without this command.
             call.aborted, status = True, fault.refused
-        elif writes and fault.offset == GROUP_BYTES_LIMIT:
-            _refuse_large_group(call, mark)
+        is_refused = call.aborted or fault.offset == GROUP_BYTES_LIMIT
         if groups:
-            status = steps_end(store.keyspace, not (call.reply.failed or call.aborted)) or status
+            status = steps_end(store.keyspace, not (call.reply.failed or is_refused)) or status
+        if writes and fault.offset == GROUP_BYTES_LIMIT and status in (Status.OK, Status.ERR_TOO_LARGE):
+            status = Status.OK
+            _refuse_large_group(call, mark)
         if groups and (call.reply.failed or call.aborted or status < 0):
             atomic_rollback(store.keyspace)
         elif groups:

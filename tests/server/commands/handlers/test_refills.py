@@ -125,6 +125,7 @@ def test_an_empty_result_leaves_a_value_that_has_not_arrived(both, store):
     ("refill", "read", "newer"),
     [
         ("del k / setbit k 9000@ 1", "bitcount k", 1),
+        ("del k / setbit k 9000000@ 1", "bitcount k", 1),
         ("del k / sunionstore k j / sadd k @", "scard k", 2),
         ("sunionstore k j / sadd k @ / sunionstore k j k / sadd k 0", "scard k", 3),
         ("zunionstore k 1 j / zincrby k @ x", "zscore k x", b"3"),
@@ -145,13 +146,32 @@ def test_a_refill_loses_with_its_increments_and_later_writes(both, refill, read,
     assert east.store.digest() == west.store.digest()
 
 
-def test_a_refill_with_field_ttls_keeps_its_increments(both):
+@pytest.mark.parametrize("finalized", [False, True])
+def test_a_refill_with_field_ttls_loses_with_its_increments(both, finalized):
     east, west = both
-    refill = "multi / del k / hsetex k ex 500 fields 1 f 1 / hincrby k n 1 / exec"
-    east.run(refill)
-    west.after(east).run(refill)
+    refill = """
+        multi / del k / hsetex k ex {0}00 fields 1 f 10 / hincrby k f {0} / hincrby k n {0} / hincrby k only{0} 1
+        hincrby k t {0} / hexpire k {0}00 fields 2 t only{0} / exec
+    """
+    for region in both:
+        region.store.enable_lifetime_records(finalized)
+    east.run(refill.format(9))
+    west.after(east).run(refill.format(5))
     exchange(east.store, west.store)
-    assert [region("hget", "k", "n") for region in both] == [b"2"] * 2
+    for region in both:
+        assert region("hmget", "k", "f", "n", "t", "only5", "only9") == [b"15", b"5", b"5", b"1", None]
+        assert region("httl", "k", "fields", 3, "f", "t", "n") == [*[pytest.approx(500, abs=50)] * 2, -1]
+        assert region.store.verify().ok
+    assert east.store.digest() == west.store.digest()
+
+
+@pytest.mark.slow
+def test_refills_beyond_the_limit_of_a_group_are_refused_whole(both):
+    east, _ = both
+    east("set", "a", "kept")
+    script = "for _, key in ipairs(KEYS) do redis.call('del', key) redis.call('setbit', key, 500000000, 1) end"
+    assert "exceed the 144 MiB" in str(east("eval", script, 3, "a", "b", "c"))
+    assert east("mget", "a", "b", "c") == [b"kept", None, None]
 
 
 def test_increments_of_an_older_json_number_add_up_in_transactions(both):
