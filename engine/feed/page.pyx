@@ -97,13 +97,15 @@ cdef class Page:
         cdef Head* head = &self.keys.head
         cdef int kind = self._load(slice_of(change.key.data + 1, change.key.size - 1))
         cdef int named
+        cdef uint64_t shown_upto = 0
         cdef bint is_update, is_restated, has_own_elements, gone = kind == KIND_NONE
         self.dot, self.part, self.snapshot = change.dot, "", False
         check(vector_raise(&self.included, change.dot.origin, change.dot.timestamp))
         self.previewed_upto = 0
         if self.previewed:
             checksum = crc32(self.key)
-            upto = max(self.previewed.get(checksum, 0), self.previewed.get(cursor.ALL_KEYS, 0))
+            shown_upto = self.previewed.get(checksum, 0)
+            upto = max(shown_upto, self.previewed.get(cursor.ALL_KEYS, 0))
             if change.dot.timestamp <= upto:
                 self.previewed_upto = upto
             if checksum in self.previewed and not _newest_ahead(head, &self.position):
@@ -116,8 +118,11 @@ cdef class Page:
         ):
             self._note_preview()
             return self._emit_whole(kind)
-        # Before a removal, a consumer that lags may not have heard that the writes were hidden.
-        if _read_effects(change, &does) == DROPS_HIDDEN or _merges_lifetimes(head):
+        # A consumer that lags may not have heard that removed writes were hidden. One restatement serves all steps.
+        cdef bint drops = _read_effects(change, &does) == DROPS_HIDDEN
+        if drops and (head_hides_writes(head) or change.dot.timestamp <= shown_upto):
+            return 0
+        if drops or _merges_lifetimes(head):
             self._note_preview()
             return self._emit_whole(kind)
         named = _first_kind(does.written_kinds or does.named_kinds)

@@ -15,6 +15,7 @@ from everwrite.crdt.state cimport (
     KIND_BITS, KIND_BOUNDED, KIND_STRING, SPACE_USER, Head, head_context, head_count, head_deadline, head_find,
     head_kind, head_string_live, rows_sum, wide_t,
 )
+from everwrite.crdt.ttl.lifetimes cimport deadline_of_writes
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport kind_content, put_written
 from everwrite.keys.keyspace cimport Keyspace, Notes
@@ -64,6 +65,7 @@ cdef void note_expiry_times(Keyspace keys, size_t start, const Change* change, i
     cdef Reader r = reader_of(slice_of(keys.notes.taken.data + start, keys.notes.taken.size - start))
     cdef bint arrived, is_state = change.flags & CHANGE_FULL_STATE
     cdef int64_t kept_ms = 0 if keys.head.lifetime.has_content and not head_deadline(&keys.head) else held_ms
+    kept_ms = deadline_of_writes(&keys.head, change.dot.origin, True, kept_ms)
     cdef int64_t arrived_ms = head_deadline(&keys.theirs) if is_state else _expiry_after(change, kept_ms)
     cdef Dot loser
     cdef int rule

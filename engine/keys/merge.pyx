@@ -25,7 +25,7 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, WRITTEN_ROLES, merge_lifetime_part, replace_ttl_entries
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
 from everwrite.crdt.ttl.lifetimes cimport (
-    is_hidden_write, lost_late_write, newest_added, resolve_lifetime, reveal_string,
+    deadline_of_writes, is_hidden_write, lost_late_write, newest_added, resolve_lifetime, reveal_string,
 )
 from everwrite.keys.atomic cimport UNDO_NOTHING, UndoableStep, undoable_begin, undoable_end
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
@@ -174,6 +174,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int64_t partial_before = head_partial_deadline(&keys.head)
     # For the journal: also the TTL of a deleted value, or of one beside a permanent replacement that is arriving.
     cdef int64_t held_ms = deadline_before or keys.head.lifetime.next_end or keys.head.lifetime.ends % INT64_MAX
+    if keys.head.lifetime.next_end and keys.notes.wanted and not change.flags & CHANGE_FULL_STATE:
+        held_ms = deadline_of_writes(&keys.head, change.dot.origin, False, held_ms)
     cdef bint was_mixed = _has_several_kinds(&keys.head)
     cdef bint known, was_ending = keys.head.lifetime.next_end != 0, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))

@@ -89,7 +89,10 @@ cdef End _end_of(const Head* head, const TtlEntry* run, uint64_t timestamp) noex
     for i in range(0 if end.late or run.until else head.record.count):
         entry = &head.record.entries[i]
         if entry.role == ROLE_SUMMARY and entry.life.origin == run.life.origin:
-            if entry.since <= run.life.timestamp <= entry.life.timestamp:
+            # A merged summary may span a lifetime without a TTL, so it ends only increments.
+            if entry.since <= run.life.timestamp <= entry.life.timestamp and not (
+                entry.since < entry.life.timestamp and run.role == ROLE_RUN and run.upto
+            ):
                 _add_ttl(&end, entry, timestamp)
     if timestamp < end.late or end.by.role == ROLE_EVICTION:
         return end
@@ -256,6 +259,17 @@ cdef void resolve_lifetime(Head* head) noexcept nogil:
         if head.lifetime.has_content and not _has_one_end(head):
             _resolve_cuts(head)
             hide_string(head)
+
+
+cdef int64_t deadline_of_writes(const Head* head, uint64_t origin, bint is_own, int64_t otherwise) noexcept nogil:
+    cdef int64_t deadline = -1
+    cdef const TtlEntry* run
+    cdef size_t i
+    for i in range(head.record.count + 2 if head.has_record else 0):
+        run = &head.record.entries[i]
+        if run.role in (ROLE_RUN, ROLE_OPEN_RUN) and run.has_content and is_same_store(run.dot.origin, origin) == is_own:
+            deadline = max(deadline, run.deadline)
+    return otherwise if deadline < 0 else deadline % INT64_MAX
 
 
 cdef bint is_hidden_write(const Head* head, Dot write) noexcept nogil:

@@ -140,7 +140,6 @@ cdef void _summarize(Keyspace keys, RecordEdit* edit, TtlEntry* ttl) noexcept no
         return
     cdef TtlEntry* summary = add_entry(keys, edit, ROLE_SUMMARY, ttl.life, ttl.until)
     summary.since, ttl.is_replaced = ttl.life.timestamp, True
-    # A merged summary also covers the lifetimes in between, which may have had no TTL.
     for i in range(keys.head.record.count if summaries >= SUMMARIES_MAX else 0):
         other = &keys.head.record.entries[i]
         if other.role == ROLE_SUMMARY and other.dot.origin == edit.dot.origin and other.life.origin == ttl.life.origin:

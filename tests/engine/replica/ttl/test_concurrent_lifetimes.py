@@ -3,10 +3,11 @@
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.bindings import access
+from everwrite.bindings import access, discarded
 from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type
 from tests.engine.replica.ttl.test_hidden_writes import FILLER
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, sharing
+from tests.support import native
 from tests.support.stores import collect_garbage, exchange, replayed, send_changes
 
 
@@ -242,3 +243,71 @@ def test_the_feed_restates_a_key_of_which_a_lifetime_has_ended(tmp_path, is_coll
         for _ in range(2 * is_collected):
             collect_garbage(a, b)
         assert [(each.op, each.value) for each in feed.poll(0)][-1] == ("set", b"100")
+
+
+@pytest.mark.parametrize("cycles", [3, 9, 30])
+def test_a_permanent_write_outlasts_the_ttls_before_and_after_it(deliver, cycles):
+    a, b, _ = sharing(3, keys=())
+    for number in range(cycles + 4):
+        at(20 * number, a, b)
+        a.set(KEY).add(b"member")
+        if number == 3:
+            exchange(a, b)
+            b.set(KEY).add(b"permanent")
+        else:
+            a.expire(KEY, 10)
+        a.set(KEY).remove(b"member")
+    at(1000, a, b)
+    deliver(a, b)
+    deliver(b, a)
+    assert [(members(db), db.ttl(KEY)) for db in (a, b)] == [({b"permanent"}, None)] * 2
+
+
+@pytest.mark.parametrize("lags", [False, True])
+def test_the_feed_restates_a_key_once_for_all_steps_of_a_removal(tmp_path, lags):
+    (b,) = sharing(1, keys=())
+    with open_database(tmp_path, "os", background=False, now_ms=NOW_MS) as a:
+        exchange(a, b)
+        a.set(KEY).add(*(b"short %0200d" % number for number in range(2000)))
+        a.expire(KEY, 2)
+        b.set(KEY).add(b"permanent")
+        exchange(a, b)
+        at(5, a, b)
+        feed, events = a.watch(), []
+        for _ in range(3):
+            collect_garbage(a, b)
+            events += [] if lags else feed.poll(0)
+        events += feed.poll(0)
+        assert 1 <= len(events) <= 4
+        assert (events[-1].op, events[-1].elements) == ("set", {b"permanent": True})
+
+
+def journaled_expiries(db):
+    return {note.expiry_ms for note in discarded.take_notes(db)[0]}
+
+
+def test_the_journal_gives_a_permanent_loser_no_other_lifetimes_ttl(deliver):
+    a, b = sharing(2, keys=())
+    native.keep_notes(b)
+    for db in (a, b):
+        db.set_policies({KEY: "delete-wins"})
+    b.set(KEY).add(b"permanent")
+    at(2, a, b)
+    a.set(KEY).add(b"short")
+    a.expire(KEY, 10)
+    a.delete(KEY)
+    deliver(a, b)
+    assert journaled_expiries(b) == {None}
+
+
+def test_the_journal_has_the_ttl_of_a_loser_that_arrives(deliver):
+    a, b = sharing(2, keys=())
+    native.keep_notes(a)
+    a.set(KEY).add(b"old")
+    a.expire(KEY, 3600)
+    exchange(a, b)
+    b.set(KEY).add(b"lost")
+    at(2, a, b)
+    a[KEY] = b"won"
+    deliver(b, a)
+    assert journaled_expiries(a) == {NOW_MS + 3_600_000}

@@ -23,7 +23,7 @@ def both(server, tmp_path):
     with server.connect() as peer, regions(tmp_path, 1, shared=True) as (other,):
         siblings.set_peers(server.node.store, other_regions=True)
         yield Region(server.node, peer), other
-        siblings.set_peers(server.node.store, other_regions=False)
+        siblings.set_peers(server.node.store, other_regions=False, region_count=1)
 
 
 def restore(server, key):
