@@ -14,9 +14,9 @@ _PORTION = 1000
 
 def tend(store: Store) -> bool:
     """Do one portion of the background work on expired keys. Returns whether there is more."""
-    if store.simulates_time or not (store.reap_due or store.expiry_conflicts) or _is_node(store):
+    if store.simulates_time or not (store.reap_due or store.repair_queue) or _is_node(store):
         return False
-    if store.repair_expiry(_PORTION) >= _PORTION:
+    if store.run_repairs(_PORTION) >= _PORTION:
         return True
     return store.reap_expired(_PORTION, bound=None if _is_alone(store) else ONLY_HIDE) >= _PORTION
 
@@ -24,7 +24,7 @@ def tend(store: Store) -> bool:
 def repair_all(store: Store) -> bool:
     """Make all queued repairs. Returns whether there were any."""
     repaired = False
-    while store.repair_expiry(_PORTION):
+    while store.run_repairs(_PORTION):
         repaired = True
     return repaired
 

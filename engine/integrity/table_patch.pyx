@@ -187,7 +187,7 @@ cdef class TablePatch:
         self.survivors = LostKeyFilter(holes, lost, self.keys)
         self.voiding = self.keys if live is None else live.keyspace
         self.keys.placement = PlacementRule.decode(checkpoint.get("placement", [b""])[0])
-        scratch.expiry_conflicts.enabled = False
+        scratch.repair_queue.enabled = False
         if "rolled_back" in checkpoint:
             self.keys.rolled_back_end, bits, ranges = checkpoint["rolled_back"]
             self.keys.rolled_back = WriteRanges(ranges, bits)

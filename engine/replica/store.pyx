@@ -230,7 +230,7 @@ cdef class Store:
             return
         # Queued repairs live in memory only. A store that can't write them is still closed.
         with suppress(EverwriteError):
-            while self.repair_expiry():
+            while self.run_repairs():
                 pass
         self.errors.closed = True
         with nogil:
@@ -430,13 +430,13 @@ cdef class Store:
         return found or None
 
     @property
-    def expiry_conflicts(self):
-        """The `ExpiryConflicts` that wait for `repair_expiry`."""
-        return self.receiver.settler.expiry_conflicts
+    def repair_queue(self):
+        """The repairs that wait for `run_repairs`."""
+        return self.receiver.settler.repair_queue
 
-    def repair_expiry(self, int limit=1000):
+    def run_repairs(self, int limit=1000):
         """Make up to `limit` of the repairs that had to wait while the store was read-only. Returns their number."""
-        made = 0 if self.errors.closed else self.receiver.settler.expiry_conflicts.repair(limit)
+        made = 0 if self.errors.closed else self.receiver.settler.repair_queue.repair(limit)
         return self.committer.checked_commit(made) if made else 0
 
     def reclaim(self):

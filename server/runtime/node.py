@@ -355,7 +355,7 @@ class Node:
             busy = (
                 (store.user_changes != changes and may_expire_within(store, int(1000 * IDLE_SECONDS)))
                 or store.reap_due
-                or bool(store.expiry_conflicts)
+                or bool(store.repair_queue)
             )
             changes = store.user_changes
             await next_beat(poll_interval(busy=busy))

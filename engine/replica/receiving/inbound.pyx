@@ -483,7 +483,7 @@ cdef class BatchApplier:
             ):
                 status = join_quick(self.keys, &change, hashes[taken - 1])
                 if status == 1:
-                    status = self.settler.expiry_conflicts.after_frame(Status.OK)
+                    status = self.settler.repair_queue.after_frame(Status.OK)
                     if status >= 0:
                         continue
                 if status != Status.WOULD_BLOCK:
@@ -564,7 +564,7 @@ cdef class BatchApplier:
                 # Half a group must be neither served nor logged.
                 self.keys.log.drop_group()
                 return self.keys.errors.fail(status)
-        return self.settler.expiry_conflicts.after_frame(self.keys.log.batch_end())
+        return self.settler.repair_queue.after_frame(self.keys.log.batch_end())
 
     cdef int join_states(self, const uint8_t* data, size_t size, list whole) except -1:
         """Join the states of a body, and those that its parts have completed. Needs the lock.

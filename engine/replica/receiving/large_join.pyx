@@ -11,8 +11,8 @@ from everwrite.keys.freeing cimport free_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.swept cimport offer_sweep, withdraw_sweep
 from everwrite.replica.log.frames cimport StagedPieces, log_pieces
+from everwrite.replica.merge_repairs.renumbering_repairs cimport may_renumber
 from everwrite.replica.space.horizon cimport Settler
-from everwrite.replica.ttl.renumbering_repairs cimport may_renumber
 from everwrite.replica.receiving.large_targets cimport sweeps_large_key
 from everwrite.replica.receiving.shadow_key cimport ParsedState, ShadowKey
 from everwrite.replica.receiving.staging cimport head_of_state

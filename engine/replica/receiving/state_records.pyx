@@ -104,7 +104,7 @@ cdef int record_repair(BatchApplier receiver, list states) except -1:
     _reserve_record(receiver.keys, header, body)
     _merge_recorded(receiver, body)
     _log_record(receiver.keys, Dot(0, 0), header, body)
-    return receiver.keys.errors.check(receiver.settler.expiry_conflicts.after_frame(Status.OK))
+    return receiver.keys.errors.check(receiver.settler.repair_queue.after_frame(Status.OK))
 
 
 # ---- at a replica ----
@@ -196,7 +196,7 @@ cdef object _take_recorded(BatchApplier receiver, Batch envelope, Dot marker, di
     if resync and is_usable:
         staging.note_joined(resync, index, refusal)
     _log_record(receiver.keys, marker, header._replace(joined=staging.joined.get(resync, 0)), body)
-    receiver.keys.errors.check(receiver.settler.expiry_conflicts.after_frame(Status.OK))
+    receiver.keys.errors.check(receiver.settler.repair_queue.after_frame(Status.OK))
     return None
 
 

@@ -9,7 +9,7 @@ from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport Head
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
+from everwrite.replica.merge_repairs.repair_queue cimport RepairQueue
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -29,7 +29,7 @@ cdef class Settling:
 
 cdef class Settler:
     cdef Keyspace keys
-    cdef ExpiryConflicts expiry_conflicts
+    cdef RepairQueue repair_queue
     cdef dict settlings                 # by the number of the resync
     cdef bint noting                    # the keys that others change are noted, since something is being settled
     cdef Buffer noted                   # these, since the last portion: varint length + entry key, repeated

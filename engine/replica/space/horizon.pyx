@@ -18,7 +18,7 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.changes.change_log cimport FRAME_STATE
 from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
+from everwrite.replica.merge_repairs.repair_queue cimport RepairQueue
 from everwrite.replica.log.frames cimport log_horizon
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
@@ -93,7 +93,7 @@ cdef class Settler:
 
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys
-        self.expiry_conflicts = ExpiryConflicts(keys)
+        self.repair_queue = RepairQueue(keys)
         self.settlings = {}
         buffer_init(&self.noted)
 
@@ -101,7 +101,7 @@ cdef class Settler:
         buffer_free(&self.noted)
 
     cdef int apply(self, Slice body) noexcept nogil:
-        cdef int status = self.expiry_conflicts.apply(body)
+        cdef int status = self.repair_queue.apply(body)
         if self.noting and status >= 0 and self.keys.key.data[0] == SPACE_USER:
             if self.noted.size >= SettleLimit.NOTED_BYTES or put_slice(&self.noted, buffer_slice(&self.keys.key)) != 0:
                 # Nobody goes on with what was being settled, or there is no memory: it would have to begin anew.
@@ -245,4 +245,4 @@ cdef class Settler:
         if status >= 0:
             self.keys.log.drop_group()
             status = put_u8(&self.keys.log.group, FRAME_STATE) | self.keys.log.group_put(body)
-        return status if status < 0 else self.expiry_conflicts.after_frame(self.keys.log.append_group())
+        return status if status < 0 else self.repair_queue.after_frame(self.keys.log.append_group())

@@ -152,7 +152,7 @@ class History:
             case 2:
                 db.reap_expired()
             case 3:
-                db.repair_expiry()
+                db.run_repairs()
             case 4 if db.kind(KEY) == "none":
                 db.map(KEY).increment(b"field")
             case _:
@@ -195,7 +195,7 @@ class History:
         for _ in range(3):
             exchange(*self.stores)
             for store in self.stores:
-                store.repair_expiry()
+                store.run_repairs()
         for at, model in enumerate(self.models):
             for other in self.models:
                 model.join(other)

@@ -193,6 +193,6 @@ def test_an_expiry_that_missed_a_new_ttl_is_undone_unless_the_document_was_repla
     if by_state:
         join_state(two, one, KEY)
     exchange(one, two)
-    one.repair_expiry()
+    one.run_repairs()
     exchange(one, two)
     assert shown(one) == shown(two) == (refill or value | {"n": 3})

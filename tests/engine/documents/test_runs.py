@@ -206,7 +206,7 @@ def test_a_renewal_brings_runs_back_as_they_were(by_state: bool) -> None:
     if by_state:
         join_state(two, one, KEY)
     exchange(one, two)
-    one.repair_expiry()
+    one.run_repairs()
     exchange(one, two)
     assert shown(one) == shown(two) == expected
     assert elements(two) == stored

@@ -225,7 +225,7 @@ def test_a_repair_waits_for_disk_space(monkeypatch):
         patch.setattr(theirs.disk, "has_room", lambda _, replicated: replicated)
         theirs.disk.local_until = 1
         send_changes(ours, theirs)
-        assert len(theirs.expiry_conflicts) == 1
-    assert (theirs.repair_expiry(), len(theirs.expiry_conflicts)) == (1, 0)
+        assert len(theirs.repair_queue) == 1
+    assert (theirs.run_repairs(), len(theirs.repair_queue)) == (1, 0)
     exchange(ours, theirs)
     assert Items(ours).read() == Items(theirs).read() == model

@@ -58,7 +58,7 @@ class EngineStore:
         self.database = database
         self.keeps_records = keeps_records
         # The oracle does not model repairs; tests/simulation/scenarios/expiry.py checks their outcome.
-        database.expiry_conflicts.enabled = False
+        database.repair_queue.enabled = False
         # Looked up often, by the oracle and by replication.
         self.now_ms = database.wall_ms
         self.origin = database.origin

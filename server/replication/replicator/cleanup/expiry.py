@@ -86,7 +86,7 @@ class Expiry:
         Keys that expired after `until_ms` (Unix time) stay. Raises ReadOnlyError when the disk is full.
         """
         # Repairs are rare and exist only in memory until they are committed, so they do wait for the fsync.
-        repairs = database.repair_expiry(limit)
+        repairs = database.run_repairs(limit)
         self._repairs += repairs
         due = database.reap_due
         # A node without other members needs no reports, and goes by its own clock.

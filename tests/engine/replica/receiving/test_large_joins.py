@@ -113,7 +113,7 @@ def test_the_result_is_that_of_one_step_while_the_key_changes(kind, seed):
     rng, files = Random(f"{kind} {seed}"), MemoryFiles()
     sender, other, receiver = store(1), store(2), store(3, files)
     receiver.defer_freeing()
-    receiver.expiry_conflicts.enabled = False  # the twin makes no repairs
+    receiver.repair_queue.enabled = False  # the twin makes no repairs
     for _ in range(rng.choice([0, 5, 200])):
         change(other, kind, rng)
     for db in (sender, receiver)[: rng.randint(1, 2)]:

@@ -268,7 +268,7 @@ def test_states_with_records_join_in_any_order(seed):
     results = set()
     for order in permutations(stores):
         by_states, by_log = (open_store(9, now_ms=NOW_MS + 60_000) for _ in range(2))
-        by_states.expiry_conflicts.enabled = by_log.expiry_conflicts.enabled = False  # or they add ticks
+        by_states.repair_queue.enabled = by_log.repair_queue.enabled = False  # or they add ticks
         for sender in (*order, order[0]):
             join_state(sender, by_states, KEY)
             send_changes(sender, by_log)

@@ -178,7 +178,7 @@ def run_limiters(stores, draw, update, keys):
         elif action == "stream":
             db.report()
             stream_changes(db, other)
-    while any(db.applied != stores[0].applied or db.expiry_conflicts for db in stores):
+    while any(db.applied != stores[0].applied or db.repair_queue for db in stores):
         exchange(*stores)
     at(elapsed_ms + WINDOW_MS, *stores)
 

@@ -397,7 +397,7 @@ def test_a_decrement_before_its_arrival_does_not_hide_the_counter(send: Callable
 def test_a_store_that_makes_no_repair_follows_one_that_does() -> None:
     """As one of release 0.6 does."""
     old, new = open_store(1), open_store(2)
-    old.expiry_conflicts.enabled = False
+    old.repair_queue.enabled = False
     old.bounded_counter(b"stock").increment(100)
     new.set_time(START_MS + 100)
     new.counter(b"stock").decrement(3)

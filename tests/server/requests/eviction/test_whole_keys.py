@@ -42,7 +42,7 @@ def volatile(three):
     """Regions under a volatile policy, with the keys of CREATE and a TTL on each."""
     for region in three:
         limit(region, "1gb", "volatile-lru")
-        region.store.expiry_conflicts.enabled = False  # as if every node crashed before its repairs
+        region.store.repair_queue.enabled = False  # as if every node crashed before its repairs
     three[0].run(CREATE)
     for_each_key(three[0], "expire", 1000)
     settle(*three)
@@ -62,7 +62,7 @@ def evict_all(region, policy="allkeys-lru"):
 def settle(*order):
     for one, other in zip(order * 2, order[1:] + order, strict=False):
         exchange(one.store, other.store)
-        other.store.repair_expiry(100)
+        other.store.run_repairs(100)
     assert len({region.store.digest() for region in order}) == 1
 
 
@@ -275,7 +275,7 @@ def test_a_longer_ttl_adds_nothing_to_a_key_that_was_evicted_and_filled_again(vo
     for_each_key(east, "expire", 1000)
     settle(*volatile)
     for region in volatile:
-        region.store.expiry_conflicts.enabled = True
+        region.store.repair_queue.enabled = True
     for_each_key(west, "expire", 2000)
     evict_all(east.after(west), "volatile-lru")
     east.run(CREATE)
@@ -306,6 +306,6 @@ def test_a_longer_ttl_restores_a_list_that_has_expired_since_its_last_eviction(t
     if by_state:
         join_state(east.store, west.store, b"list")
     exchange(east.store, west.store)
-    west.store.repair_expiry(100)
+    west.store.run_repairs(100)
     settle(*three)
     assert [sorted(region("lrange", "list", 0, -1)) for region in three] == [[b"1", b"2", b"3"]] * 3

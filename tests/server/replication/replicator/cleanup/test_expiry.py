@@ -127,7 +127,7 @@ def test_exactly_the_extended_keys_survive_random_partitions(seed):
     network, *nodes = region()
     random, extended = Random(seed), {}
     for node in nodes:
-        node.store.expiry_conflicts.enabled = False  # a repair would hide a premature removal
+        node.store.repair_queue.enabled = False  # a repair would hide a premature removal
     for step in range(80):
         node, *others = random.sample(nodes, 3)
         if step % 20 == 0:

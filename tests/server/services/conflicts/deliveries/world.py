@@ -143,7 +143,7 @@ class World:
         end_ms = self._now_ms + MEETING_MS
         while True:
             way(self, first, second)
-            if first.applied == second.applied and not (first.expiry_conflicts or second.expiry_conflicts):
+            if first.applied == second.applied and not (first.repair_queue or second.repair_queue):
                 break
             assert self._now_ms < end_ms, "the repairs do not end"
         assert first.digest() == second.digest()

@@ -199,7 +199,7 @@ class Search:
             stream_changes(east, west)
             stream_changes(west, east)
             self._advance(1)
-            repairs = [store.repair_expiry(1 << 30) for store in (east, west)]
+            repairs = [store.run_repairs(1 << 30) for store in (east, west)]
             if east.applied == west.applied and not any(repairs):
                 break
         assert east.digest() == west.digest()

@@ -11,7 +11,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
 
-cdef class ExpiryConflicts:
+cdef class RepairQueue:
     cdef Keyspace keys
     cdef public bint enabled
     cdef list urgent                    # (key, repair) that must precede the next change of their key

@@ -1,4 +1,4 @@
-"""Scheduling repairs; see expiry_conflicts.pxd."""
+"""Scheduling repairs; see repair_queue.pxd."""
 
 from contextlib import suppress
 
@@ -10,7 +10,7 @@ from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.keys.ttl.lifetime_writes cimport has_ended_lifetime, hide_ended_lifetimes
-from everwrite.replica.ttl.renumbering_repairs cimport is_own, may_renumber, renumbering_repair
+from everwrite.replica.merge_repairs.renumbering_repairs cimport is_own, may_renumber, renumbering_repair
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, put_bytes, slice_of
 from everwrite.util.status cimport Status
@@ -38,7 +38,7 @@ def _restore_bound(Keyspace keys not None):
         )
 
 
-cdef class ExpiryConflicts:
+cdef class RepairQueue:
     """The queue of local changes that received ones call for. `len` is the number of keys that wait."""
 
     def __cinit__(self, Keyspace keys not None):

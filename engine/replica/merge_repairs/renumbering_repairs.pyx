@@ -25,7 +25,7 @@ from everwrite.util.coding cimport (
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, inserted_by, late_moves
-from everwrite.replica.ttl.renumbered_states import LiveElement, Side, StatePlan
+from everwrite.replica.merge_repairs.renumbered_states import LiveElement, Side, StatePlan
 
 cdef enum:
     ENTRY_PAGE_BYTES = 256 << 10

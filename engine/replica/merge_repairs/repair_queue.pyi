@@ -1,6 +1,6 @@
 from typing_extensions import disjoint_base
 
 @disjoint_base
-class ExpiryConflicts:
+class RepairQueue:
     enabled: bool
     def __len__(self) -> int: ...

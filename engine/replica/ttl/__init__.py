@@ -1,1 +1,0 @@
-"""Detection and repair of conflicts between expiry and concurrent updates."""
