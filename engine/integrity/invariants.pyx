@@ -320,28 +320,6 @@ cdef class _Census:
             self.blame(name, Fault.WRONG_PENDING_INDEX)
         return min(status, 0)
 
-    cdef int check_field_ttl(self, Slice key) noexcept nogil:
-        """An entry of the index of field TTLs: is there such a TTL?"""
-        cdef size_t size = _owner_size(key)
-        cdef Slice name = slice_of(key.data + 5, size)
-        cdef int status
-        if size + 13 > key.size:
-            self.blame(key, Fault.BAD_KEY)
-            return Status.OK
-        status = self.store.keyspace.load(SPACE_USER, name)
-        if status == 1 and head_is_cleared(&self.store.keyspace.head, KIND_FIELD_TTL):
-            return Status.OK
-        self.indexed_field_ttls += 1
-        if status == 1:
-            status = self.store.keyspace.load_element(
-                KIND_FIELD_TTL, slice_of(key.data + 13 + size, key.size - 13 - size)
-            )
-        if status == 0 or (
-            status == 1 and <uint64_t>ttl_deadline(&self.store.keyspace.element) != load_u64_big(key.data + 5 + size)
-        ):
-            self.blame(name, Fault.STRAY_FIELD_TTL)
-        return status if status < 0 else Status.OK
-
     cdef int end_group(self) noexcept nogil:
         """All elements of one kind of one key were seen: does its head know them?"""
         cdef Slice key = slice_of(self.group.data + 5, self.group_key)
@@ -407,31 +385,27 @@ cdef class _Census:
             self.blame(key, Fault.ENDED_AMOUNT)
         return Status.OK
 
-    cdef int check_order(self, Slice key) noexcept nogil:
-        """An entry of the order of a sorted set: is there such a member, with this score?"""
+    cdef int check_indexed(self, Slice key, int kind, uint64_t* count, int fault) noexcept nogil:
+        """An entry of the order of a sorted set, or of the index of field TTLs: has its element this score or time?"""
         cdef size_t size = _owner_size(key)
         cdef Slice name = slice_of(key.data + 5, size)
-        cdef int status
+        cdef const Element* element = &self.store.keyspace.element
+        cdef uint64_t place
         if size + 13 > key.size:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
-        status = self.store.keyspace.load(SPACE_USER, name)
-        if status == 1 and head_is_cleared(&self.store.keyspace.head, KIND_SORTED_SET):
+        cdef int status = self.store.keyspace.load(SPACE_USER, name)
+        if status == 1 and head_is_cleared(&self.store.keyspace.head, kind):
             return Status.OK
-        self.ordered += 1
+        count[0] += 1
         if status == 1:
-            status = self.store.keyspace.load_element(
-                KIND_SORTED_SET, slice_of(key.data + 13 + size, key.size - 13 - size)
-            )
-        if status == 0 or (
-            status == 1
-            and (
-                not element_live(&self.store.keyspace.element)
-                or sortable(element_score(&self.store.keyspace.element)) != load_u64_big(key.data + 5 + size)
-            )
-        ):
-            self.blame(name, Fault.STRAY_ORDER)
-        return status if status < 0 else Status.OK
+            status = self.store.keyspace.load_element(kind, slice_of(key.data + 13 + size, key.size - 13 - size))
+        if status == 1:
+            place = <uint64_t>ttl_deadline(element) if kind == KIND_FIELD_TTL else sortable(element_score(element))
+            status = element_live(element) and place == load_u64_big(key.data + 5 + size)
+        if status == 0:
+            self.blame(name, fault)
+        return min(status, 0)
 
     cdef int check_span(self, Slice key, Slice value) noexcept nogil:
         """An entry of an index of ranks: does the span before it hold what it says?"""
@@ -501,11 +475,11 @@ cdef class _Census:
         if key.data[0] == SPACE_EXPIRY:
             return self.check_deadline(key)
         if key.data[0] == SPACE_ORDER:
-            return self.check_order(key)
+            return self.check_indexed(key, KIND_SORTED_SET, &self.ordered, Fault.STRAY_ORDER)
         if key.data[0] == SPACE_RANK:
             return self.check_span(key, value)
         if key.data[0] == SPACE_FIELD_EXPIRY:
-            return self.check_field_ttl(key)
+            return self.check_indexed(key, KIND_FIELD_TTL, &self.indexed_field_ttls, Fault.STRAY_FIELD_TTL)
         if key.data[0] == SPACE_FREEING and key.size >= 2:
             status = self.store.keyspace.load(SPACE_USER, slice_of(key.data + 2, key.size - 2))
             self.queued += status == 1 and head_is_cleared(&self.store.keyspace.head, key.data[1])
