@@ -32,7 +32,7 @@ CHECKED = bool(os.environ.get("EVERWRITE_CHECKED"))
 # The indentation check takes a quarter of gcc's time on a large file. Cython's output trips the other warnings.
 CFLAGS = (
     "-g0 -fno-plt -fno-tree-slp-vectorize -Werror=implicit-function-declaration -Wno-misleading-indentation"
-    " -Wno-unreachable-code -Wno-sign-compare -Wno-unused-function"
+    " -Wno-unreachable-code -Wno-sign-compare -Wno-unused-function -Wno-attributes"
 )
 # Costly passes that gain nothing measurable. Jump threading must stay: Cython's conditions depend on it.
 GCC_FLAGS = "-fno-schedule-insns2 -fno-gcse -fno-ipa-icf -Wno-discarded-qualifiers -Wno-maybe-uninitialized"

@@ -9,7 +9,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Element, Head, Row
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, get_slice, get_u8, get_u64, get_varint, load_u64, reader_left, reader_of, slice_of,
+    Buffer, Reader, Slice, get_slice, get_u64, get_varint, load_u64, reader_left, reader_of, slice_of,
 )
 from everwrite.util.status cimport Status
 
@@ -96,15 +96,24 @@ cdef inline bint part_builds_on(const Part* part) noexcept nogil:
     return part.tag in (PART_ELEMENT, PART_CLEAR, PART_LIFETIME, PART_GUARD)
 
 
+cdef extern from *:
+    # As a return type, it makes the compiler specialize a function for each caller.
+    ctypedef int inlined_int "__attribute__((always_inline)) int"
+
+cdef enum:
+    CHANGE_HEAD = 25           # flags, dot, previous
+
+
 # Inline, because a change is parsed several times on its way, and most callers need few fields.
-cdef inline int change_parse(Slice body, Change* change) noexcept nogil:
+cdef inline inlined_int change_parse(Slice body, Change* change) noexcept nogil:
     """The header only: OK or ERR_DECODE."""
     cdef Reader r = reader_of(body)
     change.body = body
-    change.flags = get_u8(&r)
-    change.dot.origin = get_u64(&r)
-    change.dot.timestamp = get_u64(&r)
-    change.previous = get_u64(&r)
+    change.flags = change.dot.origin = change.dot.timestamp = change.previous = 0
+    r.failed = body.size <= CHANGE_HEAD
+    if not r.failed:
+        change.flags, change.dot = r.at[0], Dot(load_u64(r.at + 1), load_u64(r.at + 9))
+        change.previous, r.at = load_u64(r.at + 17), r.at + CHANGE_HEAD
     change.key = get_slice(&r)
     change.stamp = change.basis = change.deleted.origin = change.deleted.timestamp = 0
     if change.flags & ChangeFlag.CHANGE_STAMPED and not change.flags & ~ChangeFlag.STAMP_FLAGS:

@@ -52,9 +52,10 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
     part.floor_count = 0
     part.fraction = 0
     if part.tag == PartTag.PART_REGISTER:
-        part.flags = get_u8(r)
-        part.over.origin = get_u64(r)
-        part.over.timestamp = get_u64(r)
+        if reader_left(r) <= sizeof(Dot):
+            return Status.ERR_DECODE
+        part.flags, part.over = r.at[0], dot_at(r.at + 1, 0)
+        r.at += 1 + sizeof(Dot)
         part.value = get_slice(r)
         part.after = get_u64(r) if part.flags & RegisterFlag.REGISTER_FOLD else 0
         if part.flags > 7 or not REGISTER_FLAG_SETS >> part.flags & 1 or part.value.size > MAX_VALUE:
@@ -218,12 +219,8 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
 cdef int _check_delta(Reader* parts, Dot dot) noexcept nogil:
     cdef Part part
     cdef bint first = True
-    cdef int status
-    while True:
-        status = part_next(parts, &part)
-        if status <= 0:
-            return status
-        if part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
+    while reader_left(parts):
+        if part_next(parts, &part) < 0 or part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
             return Status.ERR_DECODE
         if part.tag == PartTag.PART_LIFETIME and not lifetime_part_fits(&part, dot):
             return Status.ERR_DECODE
@@ -232,6 +229,7 @@ cdef int _check_delta(Reader* parts, Dot dot) noexcept nogil:
         if part.tag == PartTag.PART_EDIT and not (first and _patches_fit(reader_of(part.value))):
             return Status.ERR_DECODE
         first = False
+    return Status.OK
 
 
 cdef bint _patches_fit(Reader r) noexcept nogil:

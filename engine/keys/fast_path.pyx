@@ -4,8 +4,8 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint32_t, uint6
 from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.change cimport (
-    CHANGE_STAMPED, PART_COUNTER, PART_EXPIRY, PART_FLOORS, PART_LIFETIME, PART_REGISTER, REGISTER_TOMBSTONE,
-    STAMP_ORDERED, STAMP_YIELDS, Change, Part, part_next, put_expiry,
+    CHANGE_HEAD, CHANGE_STAMPED, PART_COUNTER, PART_EXPIRY, PART_FLOORS, PART_LIFETIME, PART_REGISTER,
+    REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_YIELDS, Change, Part, inlined_int, part_next, put_expiry,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.digest cimport digest_key, no_sum, plain_item
@@ -40,7 +40,6 @@ cdef enum:
     SHORT_KEY = 255              # keys up to so many bytes are put together on the stack
     SHORT_VALUE = 4000           # longer ones gain nothing from it
     AWAITED = 256                # bytes of a value that are asked for ahead
-    CHANGE_HEAD = 25             # flags, dot, previous
     REGISTER_HEAD = 18           # tag, flags, dot
     COUNTER_PART = 9             # tag, total
     ANEW_PART = 26               # tag, one floor: origin, timestamp, total
@@ -54,11 +53,6 @@ cdef enum:
     WITH_RECORD = 16             # head flag
     RECORD_MARK = 255
     RECORD_BYTES_MAX = 3 + 2 * ENTRY_BYTES_MAX
-
-
-cdef extern from *:
-    # As a return type, it makes the compiler specialize a function for each caller. Most of them have no TTL.
-    ctypedef int inlined_int "__attribute__((always_inline)) int"
 
 
 cdef struct Update:

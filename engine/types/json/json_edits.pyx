@@ -309,7 +309,7 @@ cdef class JsonDocument(JsonView):
         """
         cdef const ElementDot* write
         cdef const Row* row
-        cdef Row own = Row(0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
+        cdef Row own = Row(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, False)
         self.reload()
         cdef bint masks = self.load_writes(node.name)
         cdef Dot run = self.implied_dot
