@@ -37,6 +37,12 @@ TYPES = {
     "stream": ("xadd stream * f {i}", f"xadd stream maxlen {KEYS} * f {{i}} / xrevrange stream + - count 5"),
     "json": ('json.set doc:{i} $ {{"n":0,"tags":["a"]}}', "json.numincrby doc:{i} $.n 1 / json.get doc:{i} $.tags"),
 }
+EXPIRING = {
+    "cache": f"set cached:{{i}} {VALUE} ex 3600 / get cached:{{i}}",
+    "limiter": "incr limit:{i} / expire limit:{i} 3600",
+    "login": "hset login:{i} seen 1 / expire login:{i} 3600 / hget login:{i} seen",
+    "new_key": "sadd new:{i} m / expire new:{i} 3600 / del new:{i}",
+}
 
 
 def commands(pattern: str, count: int = KEYS) -> list[bytes]:
@@ -105,6 +111,12 @@ def test_type(track: Track, name: str) -> None:
     setup, pattern = TYPES[name]
     # 6 is a multiple of each pattern's length, so that one connection runs all commands for an element.
     track(partial(serving, Load(commands(pattern), commands(setup), depth=6, connections=24)))
+
+
+@pytest.mark.parametrize("name", EXPIRING)
+def test_ttl(track: Track, name: str) -> None:
+    requests = commands(EXPIRING[name])
+    track(partial(serving, Load(requests, requests, depth=6, connections=24)))
 
 
 def test_script(track: Track) -> None:
