@@ -186,7 +186,6 @@ cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound) noexcept 
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil
 cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil
 cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil   # of the live rows; nothing when none
-cdef int put_dot(Buffer* into, Dot dot) noexcept nogil
 # The record that precedes a floor with a fraction; nothing for 0.
 cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) noexcept nogil
 cdef int put_floor_list(Buffer* into, const Row* rows, size_t size) noexcept nogil

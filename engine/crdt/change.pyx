@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 
-from everwrite.crdt.clock cimport Dot, Vector
+from everwrite.crdt.clock cimport Dot, Vector, get_dot, put_dot
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_HIDDEN, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head,
@@ -74,20 +74,16 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
             part.tag, part.flags = PartTag.PART_EXPIRY, get_u8(r)
             r.failed |= not IF_GREATER <= part.flags <= TTL_EVICTED | IF_SET or part.deadline == 0
         if part.flags & TTL_EVICTED:
-            part.over.origin = get_u64(r)
-            part.over.timestamp = get_u64(r)
+            part.over = get_dot(r)
         if part.deadline < 0:
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_DEADLINE_OVER:
-        part.over.origin = get_u64(r)
-        part.over.timestamp = get_u64(r)
+        part.over = get_dot(r)
     elif part.tag == PartTag.PART_EDIT:
-        part.over.origin = get_u64(r)
-        part.over.timestamp = get_u64(r)
+        part.over = get_dot(r)
         part.value = get_slice(r)
     elif part.tag == PartTag.PART_REPLACEMENT:
-        part.over.origin = get_u64(r)
-        part.over.timestamp = get_u64(r)
+        part.over = get_dot(r)
         part.after = get_u64(r)
     elif part.tag == PartTag.PART_SEEN or part.tag == PartTag.PART_GUARD:
         _counted(r, 16, &part.dots, &part.dot_count)
@@ -261,10 +257,6 @@ cdef void floor_at(const uint8_t* floors, size_t index, Row* row) noexcept nogil
     row.floor_fraction = load_u64(at - 8) if index and row.floor and load_u64(at - 16) == 0 else 0
 
 
-cdef int put_dot(Buffer* into, Dot dot) noexcept nogil:
-    return put_u64(into, dot.origin) | put_u64(into, dot.timestamp)
-
-
 cdef int put_change(Buffer* into, uint8_t flags, Dot dot, uint64_t previous, Slice key) noexcept nogil:
     return put_u8(into, flags) | put_dot(into, dot) | put_u64(into, previous) | put_slice(into, key)
 
@@ -410,12 +402,7 @@ cdef int change_validate(Slice body, bint state, uint64_t* newest) noexcept nogi
     cdef int status = change_parse(body, &change)
     if status < 0:
         return status
-    if not state and change.dot.timestamp == 0:
-        state = True
-    if state:
-        if change.dot.timestamp or not change.flags & ChangeFlag.CHANGE_FULL_STATE:
-            return Status.ERR_DECODE
-    elif change.dot.timestamp == 0:
+    if (state or change.dot.timestamp == 0) and (change.dot.timestamp or not change.flags & CHANGE_FULL_STATE):
         return Status.ERR_DECODE
     status = _check(&change, True)
     if status < 0:

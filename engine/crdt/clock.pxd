@@ -6,6 +6,8 @@ vector maps origin (uint64) to timestamp; compare, merge and cover are defined h
 
 from libc.stdint cimport int64_t, uint16_t, uint64_t
 
+from everwrite.util.coding cimport Buffer, Reader, get_u64, put_u64
+
 
 cdef struct Dot:
     uint64_t origin
@@ -25,6 +27,15 @@ cdef enum Order:
     BEFORE = 1      # the first is covered by the second
     AFTER = 2
     CONCURRENT = 3
+
+
+cdef inline Dot get_dot(Reader* r) noexcept nogil:
+    cdef uint64_t origin = get_u64(r)
+    return Dot(origin, get_u64(r))
+
+
+cdef inline int put_dot(Buffer* into, Dot dot) noexcept nogil:
+    return put_u64(into, dot.origin) | put_u64(into, dot.timestamp)
 
 
 # Inline, because each change is compared with several vectors on its way.

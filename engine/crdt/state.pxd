@@ -164,7 +164,7 @@ cdef struct TtlWrite:
 cdef enum EntryRole:
     ROLE_TTL = 0
     ROLE_EVICTION = 1       # a TTL that also ends late writes
-    ROLE_SUMMARY = 2        # stands in for the dropped TTLs of one creator's lifetimes, up to `life`
+    ROLE_SUMMARY = 2        # stands in for the dropped TTLs of one creator's lifetimes from `since` to `life`
     ROLE_TICK = 3           # only tells that its time has come
     # The runs, which assign the writes from `since` on to `life`:
     ROLE_RUN = 4            # its store's, up to its dot

@@ -7,7 +7,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint32_t, uint6
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memmove, memset
 
-from everwrite.crdt.clock cimport Dot, Vector, dot_compare
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare, get_dot, put_dot
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.release_0_6.missed_ttls cimport read_missed_ttl
 from everwrite.crdt.ttl.field_ends cimport hide_ended_increments
@@ -214,17 +214,6 @@ cdef int _decode_rows(
 
 # ---- heads ----
 
-cdef inline Dot _get_dot(Reader* r) noexcept nogil:
-    cdef Dot dot
-    dot.origin = get_u64(r)
-    dot.timestamp = get_u64(r)
-    return dot
-
-
-cdef inline int _put_dot(Buffer* into, Dot dot) noexcept nogil:
-    return put_u64(into, dot.origin) | put_u64(into, dot.timestamp)
-
-
 cdef void head_init(Head* head) noexcept nogil:
     memset(head, 0, sizeof(Head))
 
@@ -334,7 +323,7 @@ cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
     for i in range(count):
         flags = get_u8(r)
         head.collections[i].kind = flags & ~(HeadFlag.HAS_RANKS | HeadFlag.IS_PACKED)
-        head.collections[i].newest = _get_dot(r)
+        head.collections[i].newest = get_dot(r)
         head.collections[i].count = get_varint(r)
         head.collections[i].levels = get_u8(r) if flags & HeadFlag.HAS_RANKS else 0
         if head.collections[i].kind == Kind.KIND_FIELD_TTL:
@@ -370,7 +359,7 @@ cdef int _encode_collections(const Head* head, Buffer* into) noexcept nogil:
         held = &head.collections[i]
         packed = HeadFlag.IS_PACKED if held.kind == head.pack.kind else 0
         failed |= put_u8(into, <uint8_t>(held.kind | packed | (HeadFlag.HAS_RANKS if held.levels else 0)))
-        failed |= _put_dot(into, held.newest) | put_varint(into, held.count)
+        failed |= put_dot(into, held.newest) | put_varint(into, held.count)
         if held.levels:
             failed |= put_u8(into, <uint8_t>held.levels)
         if held.kind == Kind.KIND_FIELD_TTL:
@@ -398,7 +387,7 @@ cdef int _decode_ttls(Head* head, Reader* r) noexcept nogil:
         return Status.ERR_MEMORY
     for i in range(count):
         write = &head.ttls[i]
-        write.dot = _get_dot(r) if i + 1 < count else head.expiry_dot
+        write.dot = get_dot(r) if i + 1 < count else head.expiry_dot
         write.deadline = <int64_t>get_varint(r)
         write.condition = get_u8(r)
         r.failed |= write.deadline < 0 or write.condition > TTL_EVICTED | IF_SET
@@ -411,7 +400,7 @@ cdef int _encode_ttls(const Head* head, Buffer* into) noexcept nogil:
     cdef int i, failed = put_u64(into, <uint64_t>(head.deadline | INT64_MIN)) or put_u8(into, <uint8_t>head.ttl_count)
     for i in range(head.ttl_count):
         if i + 1 < head.ttl_count:
-            failed |= _put_dot(into, head.ttls[i].dot)
+            failed |= put_dot(into, head.ttls[i].dot)
         failed |= put_varint(into, <uint64_t>head.ttls[i].deadline) or put_u8(into, <uint8_t>head.ttls[i].condition)
     return failed
 
@@ -427,11 +416,11 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
     if flags & HeadFlag.HAS_REGISTER:
         head.has_register = True
         head.tombstone = (flags & HeadFlag.IS_TOMBSTONE) != 0
-        head.dot = _get_dot(&r)
+        head.dot = get_dot(&r)
         head.overwritten = head.dot.timestamp
     elif flags & HeadFlag.IS_RANKED:
         head.has_register = True
-        head.dot = _get_dot(&r)
+        head.dot = get_dot(&r)
         head.rank = get_u64(&r)
         if head.rank >> RANK_BITS:
             head.yields, head.tombstone = head.rank >> RANK_BITS != RANK_FOLD, head.rank >> RANK_BITS == RANK_TOMBSTONE
@@ -440,18 +429,18 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
         r.failed |= not 0 < head.rank <= head.dot.timestamp
     if flags & HeadFlag.HAS_EXPIRY:
         head.has_expiry = True
-        head.expiry_dot = _get_dot(&r)
+        head.expiry_dot = get_dot(&r)
         head.deadline = <int64_t>get_u64(&r)
         if head.deadline < 0 and (status := _decode_ttls(head, &r)) < 0:
             return status
     if flags & HeadFlag.HAS_LOST:
         head.has_lost = True
-        head.lost = _get_dot(&r)
+        head.lost = get_dot(&r)
     if flags & HeadFlag.HAS_REPLACEMENT:
-        head.replacement.dot = _get_dot(&r)
+        head.replacement.dot = get_dot(&r)
         head.replacement.after = get_u64(&r)
     if flags & HeadFlag.HAS_DELETED:
-        head.deleted = _get_dot(&r)
+        head.deleted = get_dot(&r)
     if flags & HeadFlag.HAS_COLLECTIONS:
         status = _decode_collections(head, &r)
         if status < 0:
@@ -508,20 +497,20 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         flags |= HeadFlag.HAS_ROWS
     failed = put_u8(into, flags)
     if head.has_register:
-        failed |= _put_dot(into, head.dot)
+        failed |= put_dot(into, head.dot)
         if head.rank:
             failed |= put_u64(into, head.rank | rank_flags << RANK_BITS)
         if rank_flags:
             failed |= put_varint(into, head.overwritten)
     if head.has_expiry:
-        failed |= _put_dot(into, head.dot if head.has_missed_ttl else head.expiry_dot)
+        failed |= put_dot(into, head.dot if head.has_missed_ttl else head.expiry_dot)
         failed |= _encode_ttls(head, into) if head.ttl_count else put_u64(into, <uint64_t>head.deadline)
     if head.has_lost:
-        failed |= _put_dot(into, head.lost)
+        failed |= put_dot(into, head.lost)
     if flags & HeadFlag.HAS_REPLACEMENT:
-        failed |= _put_dot(into, head.replacement.dot) | put_u64(into, head.replacement.after)
+        failed |= put_dot(into, head.replacement.dot) | put_u64(into, head.replacement.after)
     if flags & HeadFlag.HAS_DELETED:
-        failed |= _put_dot(into, head.deleted)
+        failed |= put_dot(into, head.deleted)
     if flags & HeadFlag.HAS_COLLECTIONS:
         failed |= _encode_collections(head, into)
     if flags & HeadFlag.HAS_ROWS:
@@ -600,7 +589,7 @@ cdef int element_add_dot(Element* element, Dot dot, Slice value, bint yields=Fal
 
 
 cdef inline ElementDot _get_write(Reader* r) noexcept nogil:
-    cdef Dot dot = _get_dot(r)
+    cdef Dot dot = get_dot(r)
     return stored_write(dot.origin, dot.timestamp, get_slice(r))
 
 
@@ -636,7 +625,7 @@ cdef int element_encode(const Element* element, Buffer* into) noexcept nogil:
     cdef size_t i
     cdef int failed = put_varint(into, element.size)
     for i in range(element.size):
-        failed |= _put_dot(into, Dot(element.dots[i].dot.origin, stored_timestamp(&element.dots[i])))
+        failed |= put_dot(into, Dot(element.dots[i].dot.origin, stored_timestamp(&element.dots[i])))
         failed |= put_slice(into, element.dots[i].value)
     failed |= _encode_rows(element.rows, element.row_count, False, into)
     return Status.ERR_MEMORY if failed else Status.OK

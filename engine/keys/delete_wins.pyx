@@ -6,9 +6,9 @@ from libc.string cimport memmove
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, CHANGE_STAMPED, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_GUARD, PART_REGISTER,
     PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_SUPERSEDES, STAMP_YIELDS, Change, Part,
-    change_parse, dot_at, is_eviction, part_next, put_dot, put_stamp,
+    change_parse, dot_at, is_eviction, part_next, put_stamp,
 )
-from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare, put_dot, vector_covers
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, ROLE_RUN, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,

@@ -4,11 +4,11 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint32_t, uint64_t, uint
 from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport (
-    ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_TOMBSTONE, Change,
-    change_parse, put_bounded_expiry, put_change, put_clear, put_deadline_over, put_dot, put_element_reset,
-    put_expiry, put_floor_fraction, put_floor_list, put_floors, put_register, put_register_end, put_seen, put_stamp,
+    ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_TOMBSTONE, Change, change_parse,
+    put_bounded_expiry, put_change, put_clear, put_deadline_over, put_element_reset, put_expiry, put_floor_fraction,
+    put_floor_list, put_floors, put_register, put_register_end, put_seen, put_stamp,
 )
-from everwrite.crdt.clock cimport Dot, dot_compare, vector_get, vector_raise
+from everwrite.crdt.clock cimport Dot, dot_compare, put_dot, vector_get, vector_raise
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.partitions cimport leaf_set_has

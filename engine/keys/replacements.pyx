@@ -2,8 +2,8 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_TOMBSTONE, put_dot, put_expiry, put_register, put_replacement
-from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_TOMBSTONE, put_expiry, put_register, put_replacement
+from everwrite.crdt.clock cimport Dot, dot_compare, put_dot
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, join_rows
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind

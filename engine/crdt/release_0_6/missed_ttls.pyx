@@ -2,9 +2,9 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.clock cimport Dot, dot_compare, get_dot
 from everwrite.crdt.state cimport Head
-from everwrite.util.coding cimport Reader, Slice, get_u64, get_u8, get_varint, reader_of
+from everwrite.util.coding cimport Reader, Slice, get_u8, get_varint, reader_of
 from everwrite.util.status cimport Status
 
 cdef enum OldDot:
@@ -26,8 +26,7 @@ cdef int read_missed_ttl(Head* head, Slice record) noexcept nogil:
         earlier = get_u8(&r)
         dots[i] = dots[earlier - 1] if 0 < earlier <= i else Dot(0, 0)
         if earlier == OLD_LITERAL:
-            dots[i].origin = get_u64(&r)
-            dots[i].timestamp = get_u64(&r)
+            dots[i] = get_dot(&r)
     cdef int64_t missed_ms = <int64_t>get_varint(&r)
     cdef int64_t dropped_ms = <int64_t>get_varint(&r)
     cdef int64_t repeated_ms = <int64_t>get_varint(&r)

@@ -4,8 +4,8 @@ from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint32_t, uint
 from libc.stdlib cimport realloc
 from libc.string cimport memmove
 
-from everwrite.crdt.change cimport PART_LIFETIME, Part, dot_at, put_dot
-from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.change cimport PART_LIFETIME, Part, dot_at
+from everwrite.crdt.clock cimport Dot, dot_compare, put_dot
 from everwrite.crdt.join cimport join_expiry
 from everwrite.crdt.state cimport ROLE_OPEN_RUN, ROLE_RUN, ROLE_TICK, Head, LifetimeRecord, TtlEntry, head_context
 from everwrite.util.coding cimport (

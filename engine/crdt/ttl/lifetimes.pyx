@@ -107,7 +107,7 @@ cdef inline TtlEntry* _run_of_register(const Head* head) noexcept nogil:
     return register_run(head) if register_run(head).role == ROLE_RUN else _run_of(head, head.dot)
 
 
-cdef bint _find_content(Head* head) noexcept nogil:
+cdef inline bint _find_content(Head* head) noexcept nogil:
     """Derive which runs may have writes, and return whether the key has any. For elements, the run must tell."""
     cdef bint has_elements = False, has_any = has_value(head)
     cdef TtlEntry* run
@@ -130,6 +130,26 @@ cdef bint _find_content(Head* head) noexcept nogil:
     return has_any or has_elements
 
 
+cdef inline void _reset_derived(Head* head) noexcept nogil:
+    head.record.entries[head.record.count] = register_run(head)[0] = ttl_entry(ROLE_TICK, Dot(0, 0), Dot(0, 0))
+    remaining_run(head)[0] = ttl_entry(ROLE_CLAIM, Dot(0, 0), Dot(0, 0))
+    remaining_run(head).upto = UINT64_MAX
+
+
+cdef bint _resolve_lone_ttl(Head* head) noexcept nogil:
+    """A shortcut for most collections with a TTL: it is the only entry, and no write is late. Whether it applies."""
+    cdef const TtlEntry* ttl = head.record.entries
+    cdef uint64_t late = max(timestamp_at(ttl.until), ttl.dot.timestamp + 1)
+    if ttl.role != ROLE_TTL or ttl.since or has_value(head) or head.has_expiry or _newest(head, True).timestamp >= late:
+        return False
+    _reset_derived(head)
+    head.lifetime.has_content = _find_content(head)
+    head.lifetime.dot, head.lifetime.late, head.lifetime.ends = ttl.dot, late, ttl.until
+    head.lifetime.deadline = ttl.until if head.lifetime.has_content and ttl.until != INT64_MAX else 0
+    remaining_run(head).life, remaining_run(head).deadline = ttl.life, ttl.until
+    return True
+
+
 cdef void resolve_deadlines(Head* head) noexcept nogil:
     cdef Lifetime* life = &head.lifetime
     cdef TtlEntry* entries = head.record.entries
@@ -138,9 +158,7 @@ cdef void resolve_deadlines(Head* head) noexcept nogil:
     cdef size_t i, count = head.record.count
     cdef End end, longest = End(-1, rest, 0)
     cdef Dot newest = _newest(head, True)
-    entries[count] = entries[count + 1] = ttl_entry(ROLE_TICK, Dot(0, 0), Dot(0, 0))
-    rest[0] = ttl_entry(ROLE_CLAIM, Dot(0, 0), Dot(0, 0))
-    rest.upto = UINT64_MAX
+    _reset_derived(head)
     if head.has_expiry and register_deadline(head):
         entries[count].role, entries[count].until = ROLE_TTL, head.deadline
         entries[count].dot = head.dot if head.has_missed_ttl else head.expiry_dot
@@ -254,7 +272,7 @@ cdef void resolve_lifetime(Head* head) noexcept nogil:
             kept += 1
     head.record.count, head.has_record = kept, kept != 0
     memset(&head.lifetime, 0, sizeof(Lifetime))
-    if kept:
+    if kept and not (kept == 1 and _resolve_lone_ttl(head)):
         resolve_deadlines(head)
         if head.lifetime.has_content and not _has_one_end(head):
             _resolve_cuts(head)
@@ -267,8 +285,8 @@ cdef int64_t deadline_of_writes(const Head* head, uint64_t origin, bint is_own, 
     cdef size_t i
     for i in range(head.record.count + 2 if head.has_record else 0):
         run = &head.record.entries[i]
-        if run.role in (ROLE_RUN, ROLE_OPEN_RUN) and run.has_content and is_same_store(run.dot.origin, origin) == is_own:
-            deadline = max(deadline, run.deadline)
+        if run.role in (ROLE_RUN, ROLE_OPEN_RUN) and is_same_store(run.dot.origin, origin) == is_own:
+            deadline = max(deadline, run.deadline) if run.has_content else deadline
     return otherwise if deadline < 0 else deadline % INT64_MAX
 
 

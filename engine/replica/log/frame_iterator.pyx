@@ -3,15 +3,13 @@
 from cpython.ref cimport Py_DECREF, Py_INCREF
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, CHANGE_PART, Change, change_parse
-from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.clock cimport Dot, get_dot
 from everwrite.keys.changes.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_RECORD, FRAME_STATE,
 )
 from everwrite.storage.lsm cimport Lsm
 from everwrite.storage.spool cimport Spool
-from everwrite.util.coding cimport (
-    Reader, Slice, get_slice, get_u8, get_u64, get_varint, reader_left, reader_of, slice_of,
-)
+from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, get_varint, reader_left, reader_of, slice_of
 from everwrite.util.status cimport Status
 
 
@@ -65,8 +63,7 @@ cdef int next_dot(LogFrame* frame, Dot* dot) noexcept nogil:
     if frame.number == 0 or not _has_vector(frame.kind):
         return 0
     frame.number -= 1
-    dot.origin = get_u64(&frame.rest)
-    dot.timestamp = get_u64(&frame.rest)
+    dot[0] = get_dot(&frame.rest)
     return Status.ERR_DECODE if frame.rest.failed else 1
 
 

@@ -3,8 +3,8 @@
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free, realloc
 
-from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, put_dot
-from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT
+from everwrite.crdt.clock cimport Dot, dot_compare, put_dot
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport CREATION_NAME, GIVEN_NAME, KIND_BOUNDED, USED_NAME, element_live, saturate, wide_t
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals

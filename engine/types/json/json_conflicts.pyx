@@ -3,7 +3,7 @@
 from libc.stdint cimport uint8_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, part_next
-from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.clock cimport Dot, dot_compare, get_dot
 from everwrite.crdt.state cimport KIND_JSON, Element, ElementDot, Replacement
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_LWW, Written, note_part
 from everwrite.keys.keyspace cimport Keyspace
@@ -11,8 +11,7 @@ from everwrite.types.json.json_format cimport json_container_of, json_is_run, js
 from everwrite.types.json.json_view cimport JsonNode, JsonView, json_has_dot, json_root_node, json_sliced, json_steps_of
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, buffer_slice, empty_slice, get_slice, get_u64, put_bytes, put_slice, put_u64, reader_left,
-    reader_of,
+    Buffer, Reader, buffer_slice, empty_slice, get_slice, put_bytes, put_slice, put_u64, reader_left, reader_of,
 )
 from everwrite.util.status cimport Status
 
@@ -67,8 +66,7 @@ cdef int note_json_losers(Keyspace keys, const Change* change) noexcept with gil
     try:
         while reader_left(&r):
             name = slice_bytes(get_slice(&r))
-            dot.origin = get_u64(&r)
-            dot.timestamp = get_u64(&r)
+            dot = get_dot(&r)
             _note_json_loser(view, change, name, dot)
     except JsonError:
         pass    # a peer's malformed number must not stop replication
