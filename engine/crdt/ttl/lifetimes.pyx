@@ -3,6 +3,7 @@
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint64_t
 from libc.string cimport memset
 
+from everwrite.crdt.change cimport inlined_int
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
     ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_SUMMARY, ROLE_TICK, ROLE_TTL, Head, Lifetime, Row,
@@ -107,7 +108,7 @@ cdef inline TtlEntry* _run_of_register(const Head* head) noexcept nogil:
     return register_run(head) if register_run(head).role == ROLE_RUN else _run_of(head, head.dot)
 
 
-cdef inline bint _find_content(Head* head) noexcept nogil:
+cdef inline inlined_int _find_content(Head* head) noexcept nogil:
     """Derive which runs may have writes, and return whether the key has any. For elements, the run must tell."""
     cdef bint has_elements = False, has_any = has_value(head)
     cdef TtlEntry* run

@@ -226,8 +226,6 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
     """Give all live lifetimes a deadline; 0: none."""
     cdef const Head* head = &keys.head
     cdef int64_t until = deadline or INT64_MAX
-    cdef Dot life = _current_life(head, edit)
-    cdef bint is_settled = not head.lifetime.first_ended and _is_settled(keys)
     cdef TtlEntry* run
     cdef size_t i
     if not (_may_get_other_writers(keys) or head_hides_writes(head)):
@@ -235,6 +233,8 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
         if deadline:
             add_entry(keys, edit, role, Dot(0, edit.dot.timestamp), until)
         return
+    cdef Dot life = _current_life(head, edit)
+    cdef bint is_settled = not head.lifetime.first_ended and _is_settled(keys)
     # Another store's horizon may be ahead.
     for i in range(head.record.count + DERIVED_ENTRIES if is_settled else 0):
         if head.record.entries[i].role >= ROLE_RUN:
