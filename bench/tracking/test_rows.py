@@ -95,6 +95,11 @@ def test_forwarded_write(track: Track) -> None:
     track(partial(forwarding, "key:", Load(commands(SET))))
 
 
+@pytest.mark.parametrize("pattern", [SET, GET], ids=["SET", "GET"])
+def test_two_regions(track: Track, pattern: str) -> None:
+    track(partial(forwarding, "unused:", Load(commands(pattern), commands(SET), depth=16)))
+
+
 def test_info(track: Track) -> None:
     track(partial(serving, Load(commands("info", 1), commands(SET), connections=6)))
 

@@ -111,7 +111,7 @@ def serving(load: Load, build: Build) -> Iterator[Round]:
 
 @contextmanager
 def forwarding(prefix: str, load: Load, build: Build) -> Iterator[Round]:
-    """An operation is a request for a key with `prefix`, whose home is another region. Both regions' nodes count."""
+    """An operation is a request to one of two regions. The other is the home of `prefix`. Both regions' nodes count."""
     with TemporaryDirectory() as folder:
         home = Region(Path(folder), 1, *OPTIONS, name="home")
         away = Region(Path(folder), 1, *OPTIONS, name="away", beside=[home])
