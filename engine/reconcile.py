@@ -52,8 +52,7 @@ from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.crdt.need import Joining
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
-from everwrite.crdt.stability import INCARNATION_BITS
-from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
+from everwrite.errors import LocalProtocolError, ProtocolError
 from everwrite.replica.repair import exchange
 from everwrite.replica.repair.leaf_scan import finished, scan_portions, sum_portions
 from everwrite.replica.repair.range_sums import (
@@ -598,7 +597,7 @@ def _internal(store: Store | Operations) -> Store:
 
 
 def sync(a: Operations, b: Operations) -> Reconciled:
-    """Bring two open stores to hold the same: by changes where the logs reach, the rest by reconciliation.
+    """Bring two open stores to hold the same: by their changes, and then by reconciliation.
 
     What others write meanwhile may be in or not. A store that is behind the other's log, or lacks what the other
     may have collected, gets a resync. At the end both report, for `Database.collect`.
@@ -612,7 +611,7 @@ def sync(a: Operations, b: Operations) -> Reconciled:
     pairs = ((a, b), (b, a))
     # Once a store has taken a resync, its log serves nobody who lacks what was there before: streams come first.
     for sender, receiver in sorted(pairs, key=lambda pair: not covers(pair[1].applied, pair[0].key_horizons().highest)):
-        _stream(sender, receiver)
+        _catch_up(sender, receiver)
     asking, answering = Initiator(a), Responder(b)
     message: bytes | None = asking.start()
     while message is not None:
@@ -624,28 +623,11 @@ def sync(a: Operations, b: Operations) -> Reconciled:
 
 
 def _catch_up(sender: Database, receiver: Database) -> None:
-    """Resync if the log was cut: reconciliation leaves `applied` behind, which would block garbage collection."""
-    for batch in sender.changes(receiver.applied):
-        receiver.apply(batch)
-
-
-def _stream(sender: Database, receiver: Database) -> None:
-    """Apply what the receiver lacks of the sender's log, as far as the log goes."""
+    """Apply what the receiver lacks. A resync takes one scan, where reconciliation would look up each key."""
     sender.note_log_reader()
     sender.commit()
     if not covers(receiver.applied, sender.key_horizons().highest):
         for states in sender.resync_batches(receiver.applied):
             receiver.apply(states)
-    try:
-        stream = sender.open_stream(receiver.applied)
-    except LogCutError:
-        if all(origin >> INCARNATION_BITS != sender.store_id for origin in receiver.applied):
-            _catch_up(sender, receiver)  # a new peer needs every state, so reconciliation would save nothing
-        return
-    try:
-        while (batch := stream.next_batch(5000, STATES_BYTES)) is not None:
-            receiver.apply(batch)
-    except LogCutError:
-        return
-    finally:
-        stream.close()
+    for batch in sender.changes(receiver.applied):
+        receiver.apply(batch)

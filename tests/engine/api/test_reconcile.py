@@ -270,7 +270,7 @@ def test_writes_in_between_are_harmless() -> None:
     assert one.digest() == other.digest()
 
 
-def test_sync_goes_by_logs_first_and_by_descent_where_they_are_cut() -> None:
+def test_sync_goes_by_logs_first_and_by_resync_where_they_are_cut() -> None:
     one = open_store(1, memtable_bytes=16 << 10, segment_bytes=16 << 10, log_keep_bytes=16 << 10)
     other = open_store(2)
     fill(one, range(20))
@@ -282,11 +282,9 @@ def test_sync_goes_by_logs_first_and_by_descent_where_they_are_cut() -> None:
     with pytest.raises(everwrite.LogCutError):
         one.open_stream(other.applied)
     other[b"new"] = b"goes by the log"
-    result = everwrite.sync(one, other)
-    assert result.keys == 3000
+    assert everwrite.sync(one, other).messages == 2
     assert contents(one) == contents(other)
-    assert one.digest() == other.digest()
-    # States brought what the log no longer holds, and no claim: later writes follow all the same.
+    assert (one.digest(), one.applied) == (other.digest(), other.applied)
     one.set(b"s").add(b"a")
     everwrite.sync(other, one)
     other.set(b"s").discard(b"a")

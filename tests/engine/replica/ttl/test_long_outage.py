@@ -70,6 +70,7 @@ def test_memory_is_bounded_and_the_space_returns(tmp_path):
                 write_short_lived_keys(a, second)
                 a.collect(members)
             assert a.key_count() == KEYS + 1
+            assert max(heap) - heap[0] < 200 * MIB
             held_bytes, _ = disk_bytes(a)
 
             at(KEYS, a, away)
