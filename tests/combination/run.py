@@ -196,6 +196,8 @@ class Run:
                 self.ledger.expect(lane.place(home), lane.key("kept"), OneOf(string(b"x")), lane)
                 settings.add(f"buckets.{lane.bucket}.keeper={home}")
         settings.add(f"replication.topology={TOPOLOGIES[self.plan.topology]}")
+        if self.plan.transport == "kafka" and self.plan.release == "current":
+            settings.add("replication.ordering=local")  # no other region can reach a home
         cluster.must("config", "set", *sorted(settings), at=FIRST_REGION)
         for bucket, failover in sorted(
             {(lane.bucket, lane.failover) for lane in lanes if lane.bucket and lane.failover}

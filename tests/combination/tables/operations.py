@@ -187,6 +187,8 @@ def finalize(run, rng, fault):
     if cluster.old_nodes and cluster.tool("upgrade", "finalize", at=rng.choice(cluster.nodes))[0] == 0:
         run.report("an older node prevents finalizing", cluster.old_nodes[0].name, "the command has succeeded")
     upgrade(run, rng, run.no_fault)
+    if run.plan.transport == "kafka":
+        cluster.must("config", "set", "replication.ordering=local", at=rng.choice(cluster.regions))
     with fault:
         cluster.must("upgrade", "finalize", at=rng.choice(cluster.regions))
     until(lambda: all(cluster.get(node, "/v1/upgrade")["finalized"] for node in cluster.nodes), "all are finalized")
