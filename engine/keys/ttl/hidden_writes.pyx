@@ -13,9 +13,9 @@ from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
 from everwrite.crdt.state cimport (
     CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING, Element, ElementDot, Head, Row,
     earlier_total, element_add_dot, element_clear, element_decode, element_encode, element_free, element_has_increments,
-    element_init, element_live, head_count, head_find, rows_find,
+    element_init, element_live, head_count, head_find, reset_row, rows_find,
 )
-from everwrite.crdt.ttl.lifetimes cimport is_hidden_total, is_hidden_write
+from everwrite.crdt.ttl.lifetimes cimport has_dropped_write, is_hidden_total, is_hidden_write
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport put_element
@@ -174,11 +174,16 @@ cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name,
         return Status.ERR_MEMORY
     name = buffer_slice(&splitter.name)
     element_clear(&splitter.whole)
-    return (
-        _gather_side(keys, kind, _own_name(name), &splitter.shown, &splitter.whole)
-        or _gather_side(keys, KIND_HIDDEN, name, &splitter.hidden, &splitter.whole)
-        or _store_side(keys, splitter, rule, True) or _store_side(keys, splitter, rule, False)
-    )
+    cdef int status = _gather_side(keys, kind, _own_name(name), &splitter.shown, &splitter.whole)
+    status = status or _gather_side(keys, KIND_HIDDEN, name, &splitter.hidden, &splitter.whole)
+    cdef Row* rows = splitter.whole.rows
+    cdef size_t i
+    # An earlier total that the state has dropped would show by its rule, and so reveal the current one on this side.
+    for i in range(1, splitter.whole.row_count if rule == &keys.theirs else 0):
+        if rows[i].origin == rows[i - 1].origin:
+            if has_dropped_write(rule, &keys.head, Dot(rows[i].origin, rows[i].counter)):
+                reset_row(&rows[i])
+    return status or _store_side(keys, splitter, rule, True) or _store_side(keys, splitter, rule, False)
 
 
 cdef int _split_kind(Keyspace keys, int kind, const Head* rule) noexcept nogil:

@@ -124,6 +124,22 @@ def test_a_counting_mark_keeps_the_cut_of_the_entry_that_it_replaces():
     assert [dict(db.map(KEY)) for db in (a, b, c)] == [{b"hits": b"2", b"plain": b"1"}] * 3
 
 
+def test_a_state_without_an_earlier_total_keeps_the_hidden_current_one():
+    a, b = sharing(2, keys=())
+    for seconds, amount in ((0, 1), (5, 10)):
+        at(seconds, a, b)
+        a.map(KEY).increment(b"hits", amount)
+        a.expire(KEY, 4)
+    compact_only(a, a, b)
+    at(20, a, b)
+    b.map(KEY).increment(b"hits", 100)
+    send_changes(b, a)
+    resync(a, b)
+    compact_only(b, a, b)
+    exchange(a, b)
+    assert [dict(db.map(KEY)) for db in (a, b)] == [{b"hits": b"100"}] * 2
+
+
 def keep_ttl(db, key, number):
     native.put(db, key, b"k%d" % number, db.why(key)["expires_at_ms"] or 0 if key in db else 0)
 

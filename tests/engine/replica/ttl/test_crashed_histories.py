@@ -115,11 +115,12 @@ def differences(seed, deliver):
             history.append(f"{sender.number}>{receiver.number}" * (dice < 0.5) + "!" * (0.3 < dice < 0.7))
 
     first, *others = regions
-    for other in others:
-        deliver(other.db, first.db)
-        first.learn(other)
-    for other in others:
-        deliver(first.db, other.db)
+    for _ in range(2):  # the second round carries the ticks that the first has caused
+        for other in others:
+            deliver(other.db, first.db)
+            first.learn(other)
+        for other in others:
+            deliver(first.db, other.db)
     assert len({each.db.digest() for each in regions}) == 1, f"seed {seed}"
     for _ in range(3):
         collect_garbage(*(each.db for each in regions))
