@@ -48,9 +48,7 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
     if reader_left(r) == 0:
         return Status.ERR_DECODE if r.failed else 0
     part.tag = get_u8(r)
-    part.dot_count = 0
-    part.floor_count = 0
-    part.fraction = 0
+    part.dot_count = part.floor_count = part.fraction = 0
     if part.tag == PartTag.PART_REGISTER:
         if reader_left(r) <= sizeof(Dot):
             return Status.ERR_DECODE
@@ -407,8 +405,7 @@ cdef int change_validate(Slice body, bint state, uint64_t* newest) noexcept nogi
     status = _check(&change, True)
     if status < 0:
         return status
-    if change.dot.timestamp > newest[0]:
-        newest[0] = change.dot.timestamp
+    newest[0] = max(newest[0], change.dot.timestamp)
     if change.flags & ChangeFlag.CHANGE_FULL_STATE:
         r = reader_of(change.parts)
         if part_next(&r, &part) == 1 and part.tag != PartTag.PART_HEAD:
@@ -417,9 +414,7 @@ cdef int change_validate(Slice body, bint state, uint64_t* newest) noexcept nogi
         status = head_decode(&head, part.value)
         for i in range(head.size):
             newest[0] = max(newest[0], max(head.rows[i].context, max(head.rows[i].counter, head.rows[i].seen)))
-        if head.has_register:
-            newest[0] = max(newest[0], head.dot.timestamp)
-        newest[0] = max(newest[0], head.deleted.timestamp)
+        newest[0] = max(newest[0], head.dot.timestamp, head.deleted.timestamp)
         head_free(&head)
     return status
 

@@ -94,6 +94,9 @@ cdef int _join_totals(
     outcome |= _join_row(earlier, &other, here, there)
     # A floor alone stands for a total that lies in the element's hidden part.
     cdef bint is_spent = earlier.counter <= earlier.floor if earlier.counter else earlier.floor == 0
+    # In that part, one side may have only the earlier total, because its current one shows.
+    if mine.counter == earlier.counter > earlier.floor and not is_displaced:
+        mine[0], is_spent = earlier[0], True
     if is_spent or is_displaced or mine.counter <= mine.floor:
         size[0] -= 1
         memmove(earlier, earlier + 1, (rows[0] + size[0] - earlier) * sizeof(Row))
@@ -139,9 +142,7 @@ cdef int _join_element_rows(
         if row.counter and rows_find(theirs.rows, theirs.row_count, row.origin) == NULL and row.counter <= _context_of(
             seen.rows, seen.row_count, row.origin
         ):
-            row.counter = 0
-            row.total = 0
-            row.fraction = 0
+            row.counter = row.total = row.fraction = 0
             outcome = Outcome.CHANGED
     for i in range(theirs.row_count):
         origin = theirs.rows[i].origin

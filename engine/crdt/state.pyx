@@ -527,11 +527,9 @@ cdef inline bint _names_type(int kind) noexcept nogil:
 cdef int head_kind(const Head* head) noexcept nogil:
     """The kind that shows: of the alive ones, the one with the newest dot."""
     cdef int kind = Kind.KIND_NONE
-    cdef Dot best
+    cdef Dot best = Dot(0, 0)
     cdef wide_t sum
     cdef int i
-    best.origin = 0
-    best.timestamp = 0
     if head.collection_count == 0:
         return Kind.KIND_STRING if head_string_live(head) else Kind.KIND_NONE
     if head.collection_count == 1 and not head_string_live(head):

@@ -174,8 +174,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int64_t partial_before = head_partial_deadline(&keys.head)
     # For the journal: also the TTL of a deleted value, or of one beside a permanent replacement that is arriving.
     cdef int64_t held_ms = deadline_before or keys.head.lifetime.next_end or keys.head.lifetime.ends % INT64_MAX
-    if keys.head.lifetime.next_end and keys.notes.wanted and not change.flags & CHANGE_FULL_STATE:
-        held_ms = deadline_of_writes(&keys.head, change.dot.origin, False, held_ms)
+    if keys.head.lifetime.next_end and keys.notes.wanted:   # a state has no origin, and defeats this store's writes
+        held_ms = deadline_of_writes(&keys.head, change.dot.origin or keys.own_origin, not change.dot.origin, held_ms)
     cdef bint was_mixed = _has_several_kinds(&keys.head)
     cdef bint known, was_ending = keys.head.lifetime.next_end != 0, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))

@@ -208,16 +208,22 @@ class Replica:
         runs = [*view.runs, *view.filled, view.rest]
         return all(self._is_stable(each.life) for each in runs) and len(view.shown) == len(view.writes)
 
-    def _claim(self, view: View, update: Update, last: Time, deadline: float) -> None:
+    def _claim(self, view: View, update: Update, last: Time, deadline: float, life: Time | None = None) -> None:
         claims = [each for each in view.runs if each.is_claim and each not in update.replaces]
         claims = [each for each in claims if (view.deadline_of(each), 0) <= _after(each.last)]
         since = max((_after(each.last) for each in claims), default=START)
         if since <= last:
-            update.adds.append(Run(self.region, self._life(view), since, last, deadline, is_claim=True))
+            update.adds.append(Run(self.region, life or self._life(view), since, last, deadline, is_claim=True))
 
     def _give_ttl(self, view, update, until):
         lives = {each.life for each in view.filled if view.deadline_of(each) > view.now_ms} | {self._life(view)}
         lives |= {view.register.time} if view.register in view.shown else set()
+        # A region that took the key for permanent has given its late writes no run.
+        writers = {each.region for each in (*view.runs, *view.ttls)}
+        unstable = [each for each in self.updates if not each.is_stable]
+        last_ms = max((each.time[0] for each in unstable if each.region not in writers), default=0)
+        late_life = next((each.life for each in view.ttls if each.is_general and each.until <= last_ms), None)
+        lives |= {late_life} - {None}
         live = [each.since for each in view.ttls_of(view.rest.life) if each.until > view.now_ms]
         has_ended = view.ttls_of(view.rest.life) and min(live, default=NEVER) > START
         is_settled = self._is_settled(view) and not has_ended
@@ -229,8 +235,8 @@ class Replica:
             update.replaces.update(ttls)
         if is_settled:
             update.replaces |= {each for each in view.runs if self._is_stable(each.last)}
-            if view.deadline == inf > until and not all(each.is_stable for each in self.updates):
-                self._claim(view, update, update.time, until)
+        if until < inf and (late_life or (view.deadline == inf and unstable and self._is_stable(self._life(view)))):
+            self._claim(view, update, update.time, until, late_life)
 
     def _pexpire(self, view, update, milliseconds, condition=""):
         until = update.time[0] + int(milliseconds)

@@ -15,7 +15,7 @@ from everwrite.crdt.state cimport (
     YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_count, head_deadline, head_evicted, head_hides_writes,
     head_is_fold, head_kind, register_deadline, rows_find,
 )
-from everwrite.crdt.ttl.entries cimport ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE
+from everwrite.crdt.ttl.entries cimport ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, has_ttl_entry_of
 from everwrite.crdt.ttl.lifetimes cimport (
     cut_of_run, hide_string, is_same_store, is_ttl_of, newest_added, register_run, remaining_run, timestamp_at,
 )
@@ -175,11 +175,14 @@ cdef bint _is_settled(Keyspace keys) noexcept nogil:
     return not (head.lifetime.has_ended_run or head_hides_writes(head))
 
 
-cdef bint _has_unstable_updates(Keyspace keys) noexcept nogil:
+cdef bint _has_unstable_updates(Keyspace keys, uint64_t since, bint without_entry) noexcept nogil:
+    cdef Dot last
     cdef size_t i
     for i in range(keys.head.size):
-        if not is_stable_dot(keys, Dot(keys.head.rows[i].origin, keys.head.rows[i].context)):
-            return True
+        last = Dot(keys.head.rows[i].origin, keys.head.rows[i].context)
+        if last.timestamp >= since and not is_stable_dot(keys, last):
+            if not (without_entry and has_ttl_entry_of(&keys.head, last.origin)):
+                return True
     return False
 
 
@@ -240,19 +243,24 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
         if head.record.entries[i].role >= ROLE_RUN:
             life = Dot(0, max(life.timestamp, edit.stable, head.record.entries[i].life.timestamp))
     _renew(keys, edit, role, life, until)
+    cdef bint claims = life.origin == 0 and not head_deadline(head) and _has_unstable_updates(keys, 0, False)
     for i in range(head.record.count):
         run = &head.record.entries[i]
         if run.role >= ROLE_RUN and is_settled:
             run.is_replaced |= is_stable_dot(keys, run.dot)
         elif run.role >= ROLE_RUN and run.has_content and run.life.timestamp and _is_live(head, edit, run.deadline):
             _renew(keys, edit, role, run.life, until)
+        elif run.role == ROLE_TTL and run.life.origin == 0 and run.until <= edit.now_ms:
+            # A store that took the key for permanent has given its late writes no run.
+            if _has_unstable_updates(keys, timestamp_at(run.until), True):
+                _renew(keys, edit, role, run.life, until)
+                life, claims = run.life, True
     # Also if the register has a run, which another replica may have collected.
     run = register_run(head)
     if _has_set_value(head) and (run.role != ROLE_RUN or _is_live(head, edit, run.deadline)):
         _renew(keys, edit, role, head.dot, until)
-    if is_settled and deadline and not head_deadline(head) and _has_unstable_updates(keys):
-        if has_other_writers(keys, keys.loaded_key()):
-            _claim(keys, edit, life, edit.dot.timestamp, deadline)
+    if claims and deadline and has_other_writers(keys, keys.loaded_key()):
+        _claim(keys, edit, life, edit.dot.timestamp, deadline)
 
 
 cdef void _end_runs(Keyspace keys, RecordEdit* edit, bint keeps_ended) noexcept nogil:

@@ -140,6 +140,85 @@ def test_a_state_without_an_earlier_total_keeps_the_hidden_current_one():
     assert [dict(db.map(KEY)) for db in (a, b)] == [{b"hits": b"100"}] * 2
 
 
+@pytest.mark.parametrize("is_renewed", [False, True])
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+@pytest.mark.parametrize("forward", [False, True])
+def test_a_hidden_earlier_total_survives_a_state_whose_current_one_differs(forward, deliver, is_renewed):
+    a, b, c = stores = sharing(3, keys=())
+    a.map(KEY).increment(b"hits", 1)
+    compact_only(c, *stores)
+    b.expire(KEY, 4)
+    exchange(*stores)
+    if is_renewed:
+        c.expire(KEY, 1000)
+    at(11, *stores)
+    b.map(KEY).increment(b"hits", 10)
+    a.map(KEY).increment(b"hits", 100)
+    a.expire(KEY, 4)
+    exchange(a, b)
+    a.map(KEY).increment(b"hits", 1000)
+    at(19, *stores)
+    b.map(KEY).increment(b"hits", 10_000)
+    deliver(*((a, b) if forward else (b, a)))
+    for _ in range(2):
+        compact_only(c, *stores)
+        exchange(*stores)
+    assert len({db.digest() for db in stores}) == 1
+    assert int(a.map(KEY)[b"hits"]) % 10 == is_renewed
+
+
+def test_a_state_keeps_an_earlier_total_beside_a_newer_current_one():
+    a, b, c = stores = sharing(3, keys=())
+    a.map(KEY).increment(b"hits", 1)
+    compact_only(c, *stores)
+    b.expire(KEY, 4)
+    exchange(*stores)
+    at(11, *stores)
+    c.map(KEY).increment(b"hits", 10)
+    a.map(KEY).increment(b"hits", 100)
+    a.expire(KEY, 4)
+    compact_only(c, *stores)
+    a.map(KEY).increment(b"hits", 1000)
+    at(19, *stores)
+    resync(b, a)
+    for _ in range(2):
+        compact_only(c, *stores)
+        exchange(*stores)
+    assert [db.map(KEY)[b"hits"] for db in stores] == [b"1110"] * 3
+
+
+def test_a_ttl_applies_to_a_late_write_that_has_no_run():
+    a, b = sharing(2, keys=())
+    b.set(KEY).add(b"old")
+    collect_garbage(a, b)
+    b.expire(KEY, 2)
+    at(4, a, b)
+    a.set(KEY).add(b"late")
+    send_changes(b, a)
+    at(5, a, b)
+    b.set(KEY).add(b"new")
+    send_changes(a, b)
+    b.expire(KEY, 5)
+    a.set(KEY).add(b"concurrent")
+    exchange(a, b)
+    assert [(set(db.set(KEY)), db.ttl(KEY)) for db in (a, b)] == [({b"late", b"new", b"concurrent"}, 5)] * 2
+
+
+def test_a_late_write_with_a_ttl_does_not_join_a_permanent_namesake():
+    a, b = sharing(2, keys=())
+    b.set(KEY).add(b"old")
+    collect_garbage(a, b)
+    b.expire(KEY, 2)
+    at(4, a, b)
+    a.set(KEY).add(b"late")
+    send_changes(b, a)
+    a.expire(KEY, 2)
+    b.set(KEY).add(b"permanent")
+    exchange(a, b)
+    at(7, a, b)
+    assert [set(db.set(KEY)) for db in (a, b)] == [{b"permanent"}] * 2
+
+
 def keep_ttl(db, key, number):
     native.put(db, key, b"k%d" % number, db.why(key)["expires_at_ms"] or 0 if key in db else 0)
 

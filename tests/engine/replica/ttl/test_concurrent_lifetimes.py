@@ -286,7 +286,8 @@ def journaled_expiries(db):
     return {note.expiry_ms for note in discarded.take_notes(db)[0]}
 
 
-def test_the_journal_gives_a_permanent_loser_no_other_lifetimes_ttl(deliver):
+@pytest.mark.parametrize("has_met", [False, True])
+def test_the_journal_gives_a_permanent_loser_no_other_lifetimes_ttl(deliver, has_met):
     a, b = sharing(2, keys=())
     native.keep_notes(b)
     for db in (a, b):
@@ -295,6 +296,8 @@ def test_the_journal_gives_a_permanent_loser_no_other_lifetimes_ttl(deliver):
     at(2, a, b)
     a.set(KEY).add(b"short")
     a.expire(KEY, 10)
+    if has_met:
+        send_changes(a, b)
     a.delete(KEY)
     deliver(a, b)
     assert journaled_expiries(b) == {None}

@@ -137,7 +137,8 @@ def members_of_lifetimes(cluster):
     """Add members, and give or extend TTLs of several lengths.
 
     Returns, by key and member, the latest deadline that saw it, and the latest of its lifetime. That begins with a
-    write to a key that shows nothing, and a write or TTL unites all lifetimes that it sees.
+    write to a key that shows nothing, and a write or TTL unites all lifetimes that it sees. As in one Redis, a
+    renewal may then extend them all, if it comes before that TTL has passed.
     """
     births, ttls = {key: {} for key in KEYS}, {key: [] for key in KEYS}
     for name in cluster.steps(cluster.stores):
@@ -152,7 +153,10 @@ def members_of_lifetimes(cluster):
             if 0.15 < dice < 0.7 and db.set(key) and (db.ttl(key) or 0) * 1000 < milliseconds:
                 cluster.expire(db, key, milliseconds)
                 seen = set(db.set(key))
-                ttls[key].append((cluster.now_ms + milliseconds, seen, {b for each in seen for b in births[key][each]}))
+                renewed = {birth for each in seen for birth in births[key][each]}
+                for deadline, _, united in ttls[key]:
+                    renewed |= united if deadline > cluster.now_ms and united & renewed else set()
+                ttls[key].append((cluster.now_ms + milliseconds, seen, renewed))
     return {
         (key, name): (
             max(deadline for deadline, seen, _ in ttls[key] if name in seen),
