@@ -232,8 +232,8 @@ cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint
 
 
 cdef int align_with_state(Keyspace keys) noexcept nogil:
-    cdef const Head* theirs = &keys.theirs
-    return reveal_writes(keys, theirs) or (hide_writes(keys, theirs) if head_count(theirs, KIND_HIDDEN) else 0)
+    cdef const Head* rule = &keys.theirs if head_count(&keys.theirs, KIND_HIDDEN) else NULL
+    return reveal_writes(keys, rule) or (0 if rule == NULL else hide_writes(keys, rule))
 
 
 cdef int put_hidden_string(Keyspace keys, bint with_register) noexcept nogil:

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 from everwrite.bindings import access
-from tests.engine.replica.ttl.test_lifetime_records import KEY, at, resync, sharing
+from tests.engine.replica.ttl.test_lifetime_records import KEY, STATE, at, resync, sharing
 from tests.support import native
 from tests.support.sampling import seed_range, sized
-from tests.support.stores import collect_garbage, exchange, send_changes
+from tests.support.stores import collect_garbage, exchange, hide_ended_lifetimes, send_changes
 
 INCREMENTS = {
     "counter": lambda db: access.increment(db, KEY, 1),
@@ -185,6 +185,30 @@ def test_a_state_keeps_an_earlier_total_beside_a_newer_current_one():
         compact_only(c, *stores)
         exchange(*stores)
     assert [db.map(KEY)[b"hits"] for db in stores] == [b"1110"] * 3
+
+
+@pytest.mark.parametrize("hides_more", [False, True])
+def test_an_earlier_total_survives_a_state_that_shows_it_for_the_sake_of_its_own(hides_more):
+    a, b = sharing(2, keys=())
+    a.map(KEY).increment(b"hits", 1)
+    a.expire(KEY, 4)
+    exchange(a, b)
+    b.expire(KEY, 1000)
+    at(5, a, b)
+    a.map(KEY).increment(b"hits", 10)
+    if hides_more:
+        a.map(KEY)[b"other"] = b""
+    a.expire(KEY, 4)
+    send_changes(a, b)
+    at(10, a, b)
+    a.map(KEY).increment(b"hits", 100)
+    hide_ended_lifetimes(b)
+    resync(b, a)
+    exchange(a, b)
+    assert a.key_state(STATE) == b.key_state(STATE)
+    for _ in range(2):
+        collect_garbage(a, b)
+    assert [dict(db.map(KEY)) for db in (a, b)] == [{b"hits": b"100"}] * 2
 
 
 def test_a_ttl_applies_to_a_late_write_that_has_no_run():
