@@ -84,8 +84,6 @@ cdef int _join_totals(
     elif max(theirs.counter, theirs.floor) < mine.floor:
         other = theirs[0]
     other.context = other.seen = 0
-    # An element's floor alone stands for a total that lies in its hidden part, and that the other side may show.
-    cdef bint is_hidden_here = earlier and not (earlier.counter or mine.context) and earlier.floor == other.floor
     if theirs.floor > mine.floor:
         if (earlier := keep_total(rows, size, capacity, mine)) == NULL:
             return Status.ERR_MEMORY
@@ -93,12 +91,8 @@ cdef int _join_totals(
     cdef int outcome = _join_row(mine, theirs, here, there)
     if earlier == NULL:
         return outcome
-    outcome |= _join_row(earlier, &other, 0 if is_hidden_here else here, there)
-    cdef bint is_spent = earlier.counter <= earlier.floor if earlier.counter else earlier.floor == 0
-    # In the hidden part, one side may have only the earlier total, because its current one shows.
-    if mine.counter == earlier.counter > earlier.floor and not is_displaced:
-        mine[0], is_spent = earlier[0], True
-    if is_spent or is_displaced or mine.counter <= mine.floor:
+    outcome |= _join_row(earlier, &other, here, there)
+    if earlier.counter <= earlier.floor or is_displaced or mine.counter <= mine.floor:
         size[0] -= 1
         memmove(earlier, earlier + 1, (rows[0] + size[0] - earlier) * sizeof(Row))
     return outcome

@@ -44,8 +44,14 @@ cdef int encode_elements(Keyspace keys, Buffer* into, Buffer* place, size_t size
 cdef enum:
     SWEPT_ELEMENT_COST = 128    # what an element takes of a budget, beside its bytes
 
+cdef struct StateCursor:
+    # Two positions in a full state's parts. An element may have a side at each; see ttl/hidden_writes.pxd.
+    Reader shown
+    Reader hidden
+
+
 # Join the elements of one kind with `theirs`, a full state's parts (NULL: a clear), from the name in `place` (NULL: the
 # first) on. 1 if `budget` bytes are used up first: `theirs` and `place` then tell where to go on. 0, or an error.
 cdef int sweep_some(
-    Keyspace keys, int kind, const Seen* seen, Reader* theirs, Buffer* place, int64_t budget
+    Keyspace keys, int kind, const Seen* seen, StateCursor* theirs, Buffer* place, int64_t budget
 ) noexcept nogil

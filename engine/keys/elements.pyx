@@ -23,11 +23,12 @@ from everwrite.keys.order_index cimport before_clear
 from everwrite.keys.packing cimport choose_packing, clear_pack, store_element
 from everwrite.keys.sizes cimport awaits_measuring
 from everwrite.keys.swept cimport adopt_sweep
+from everwrite.keys.ttl.hidden_writes cimport add_side
 from everwrite.storage.lsm cimport UNFILTERED
 from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
-    slice_compare,
+    slice_compare, slice_of,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -332,63 +333,78 @@ cdef int _skips_sweep(Keyspace keys, int kind, const Slice* parts) noexcept nogi
     if parts == NULL:
         return 1
     r = reader_of(parts[0])
-    status = _next_of_kind(&r, kind, &part)
+    status = _next_of_kind(&r, kind, &part) or head_find(&keys.theirs, Kind.KIND_HIDDEN) != NULL
     return finish_clear(keys, kind) if status > 0 else status or 1
 
 
 cdef int _sweep(Keyspace keys, int kind, const Seen* seen, const Slice* parts) noexcept nogil:
     """Join every element of one kind with a full state's encoded `parts`; NULL: with a clear."""
-    cdef Reader r
     if parts == NULL:
         return sweep_some(keys, kind, seen, NULL, NULL, INT64_MAX)
-    r = reader_of(parts[0])
+    cdef Slice hidden = slice_of(parts.data, parts.size if head_find(&keys.theirs, Kind.KIND_HIDDEN) else 0)
+    cdef StateCursor theirs = StateCursor(reader_of(parts[0]), reader_of(hidden))
     choose_packing(keys, kind, parts.size)
-    return sweep_some(keys, kind, seen, &r, NULL, INT64_MAX)
+    return sweep_some(keys, kind, seen, &theirs, NULL, INT64_MAX)
 
 
 cdef int sweep_some(
-    Keyspace keys, int kind, const Seen* seen, Reader* theirs, Buffer* place, int64_t budget
+    Keyspace keys, int kind, const Seen* seen, StateCursor* theirs, Buffer* place, int64_t budget
 ) noexcept nogil:
     """Both sides are sorted by name, and are walked together."""
     cdef Walk walk
-    cdef Reader ahead
-    cdef Part part
+    cdef StateCursor ahead
+    cdef Part shown, hidden
     cdef Slice name
-    cdef int order, more_theirs = 0, status = Status.OK
+    cdef int order, side, has_shown = 0, has_hidden = 0, status = Status.OK
     if theirs != NULL:
         ahead = theirs[0]
-        more_theirs = _next_of_kind(&ahead, kind, &part)
+        has_shown, has_hidden = _next_of_kind(&ahead.shown, kind, &shown), _next_hidden(&ahead.hidden, kind, &hidden)
     cdef int at_mine = keys.walk_elements(kind, &walk)
     if at_mine == 0 and place != NULL:
         at_mine = put_bytes(&walk.edge, place.data, place.size)
     # A clear changes nothing in an element that is not live.
     walk.now_ms = live_elements_view(kind) if theirs == NULL else UNFILTERED
     at_mine = at_mine or walk_next(&walk, keys.lsm, &name)
-    while at_mine >= 0 and more_theirs >= 0 and (at_mine or more_theirs):
-        order = -1 if not more_theirs else (1 if not at_mine else slice_compare(name, part.name))
-        keys.name = name if order <= 0 else part.name
+    while min(at_mine, has_shown, has_hidden) >= 0 and (at_mine or has_shown or has_hidden):
+        side = -1 if not has_hidden else 1 if not has_shown else slice_compare(shown.name, hidden.name)
+        keys.name = shown.name if side <= 0 else hidden.name
+        order = -1 if not (has_shown or has_hidden) else 1 if not at_mine else slice_compare(name, keys.name)
+        keys.name = name if order <= 0 else keys.name
         if budget <= 0:
             place.size = 0
             status = put_bytes(place, keys.name.data, keys.name.size) or 1
             break
-        budget -= SWEPT_ELEMENT_COST + keys.name.size + (part.value.size if order >= 0 else 0)
-        element_clear(&keys.element)
+        budget -= SWEPT_ELEMENT_COST + keys.name.size
         element_clear(&keys.their_element)
         status = element_key(&keys.element_key, keys.loaded_key(), kind, keys.name)
+        if order >= 0 >= side:
+            status, budget = status or element_decode(&keys.their_element, shown.value), budget - shown.value.size
+            theirs.shown = ahead.shown
+            has_shown = _next_of_kind(&ahead.shown, kind, &shown)
+        if order >= 0 <= side:
+            status, budget = status or element_decode(&keys.element, hidden.value), budget - hidden.value.size
+            status, theirs.hidden = status or add_side(&keys.their_element, &keys.element), ahead.hidden
+            has_hidden = _next_hidden(&ahead.hidden, kind, &hidden)
+        element_clear(&keys.element)
         if order <= 0:
             status = status or walk_element(&walk, keys.lsm, &keys.element)
-        if order >= 0:
-            status = status or element_decode(&keys.their_element, part.value)
         status = min(status or merge_element(keys, kind, order <= 0, seen), 0)
         if status < 0:
             break
-        if order >= 0:
-            theirs[0] = ahead
-            more_theirs = _next_of_kind(&ahead, kind, &part)
         if order <= 0:
             at_mine = walk_next(&walk, keys.lsm, &name)
     walk_free(&walk, keys.lsm)
-    return status or min(at_mine, more_theirs, 0)
+    return status or min(at_mine, has_shown, has_hidden, 0)
+
+
+cdef int _next_hidden(Reader* r, int kind, Part* part) noexcept nogil:
+    """As `_next_of_kind`, for the hidden side of an element. It gets the element's own name."""
+    cdef int status
+    while (status := _next_of_kind(r, Kind.KIND_HIDDEN, part)) > 0:
+        if part.name.data[0] == kind:
+            part.name = slice_of(part.name.data + 1, part.name.size - 1)
+            break
+    return status
 
 
 cdef int _next_of_kind(Reader* r, int kind, Part* part) noexcept nogil:

@@ -50,7 +50,7 @@ from everwrite.keys.sizes cimport describe_head
 from everwrite.keys.swept cimport is_sweep_offered
 from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.ttl.expiry cimport ENDING_MARK, note_ending
-from everwrite.keys.ttl.hidden_writes cimport align_with_state, hide_writes, reveal_writes, split_named
+from everwrite.keys.ttl.hidden_writes cimport hide_writes, reveal_writes, split_named
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, load_u64, reader_left, reader_of, slice_of, store_u64,
@@ -614,7 +614,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     _prepare_join(&keys.theirs)
     status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
     if status == Status.OK and not is_sweep_offered():
-        status = align_with_state(keys)
+        status = reveal_writes(keys, NULL)
     if status < 0:
         return status
     elements = slice_of(r.at, reader_left(&r))
@@ -627,7 +627,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     seen.dots = NULL
     seen.dot_count = 0
     seen.vector = False
-    status = sweep_kinds(keys, ELEMENT_KINDS, &seen, &elements)
+    status = sweep_kinds(keys, ELEMENT_KINDS & ~(1 << KIND_HIDDEN), &seen, &elements)
     if status < 0:
         return status
     loser = join_replacement(&keys.head, keys.theirs.replacement)

@@ -7,7 +7,7 @@ from everwrite.crdt.change cimport inlined_int
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
     ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_SUMMARY, ROLE_TICK, ROLE_TTL, Head, Lifetime, Row,
-    TtlEntry, earlier_total, head_context, head_is_fold, register_deadline,
+    TtlEntry, earlier_total, head_is_fold, register_deadline,
 )
 from everwrite.crdt.ttl.entries cimport DERIVED_ENTRIES, ttl_entry
 from everwrite.util.coding cimport empty_slice, slice_of
@@ -295,13 +295,6 @@ cdef int64_t deadline_of_writes(const Head* head, uint64_t origin, bint is_own, 
 
 cdef bint is_hidden_write(const Head* head, Dot write) noexcept nogil:
     return head.lifetime.first_ended != 0 and write.timestamp < _run_of(head, write).cut
-
-
-cdef bint has_dropped_write(const Head* theirs, const Head* mine, Dot write) noexcept nogil:
-    if not (theirs.lifetime.first_ended and is_hidden_write(mine, write)) or is_hidden_write(theirs, write):
-        return False
-    cdef bint has_life = is_same_life(_run_of(mine, write).life, _run_of(theirs, write).life)
-    return not has_life and head_context(theirs, write.origin) >= write.timestamp
 
 
 cdef bint is_hidden_total(const Head* head, const Row* rows, size_t size, const Row* row) noexcept nogil:

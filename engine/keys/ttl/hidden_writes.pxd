@@ -8,7 +8,7 @@ Thread safety: needs the lock. Functions are about the loaded key, and return a 
 """
 
 from everwrite.crdt.change cimport Change
-from everwrite.crdt.state cimport Head
+from everwrite.crdt.state cimport Element, Head
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
 
@@ -21,13 +21,13 @@ cdef class EndedStatePart(DataType):
     pass
 
 
+# Add the writes and rows of an element's shown side, and then of its hidden one. States are joined as such wholes.
+cdef int add_side(Element* whole, const Element* side) noexcept nogil
 # `rule` is the head that says what is hidden; with NULL, nothing is.
 cdef int hide_writes(Keyspace keys, const Head* rule) noexcept nogil
 cdef int reveal_writes(Keyspace keys, const Head* rule) noexcept nogil
 # Both, for the elements that a delta names. With `only_joined`, just those whose earlier writes it refers to.
 cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint only_joined) noexcept nogil
-# Before the sweep with the state in `keys.theirs`: hide what that hides, so that equal writes meet in one element.
-cdef int align_with_state(Keyspace keys) noexcept nogil
 
 # The parts of a delta that remove hidden writes. All of them, and whatever else the store has seen of the elements:
 cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil

@@ -12,10 +12,10 @@ from everwrite.crdt.join cimport join_rows, keep_total
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
 from everwrite.crdt.state cimport (
     CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING, Element, ElementDot, Head, Row,
-    earlier_total, element_add_dot, element_clear, element_decode, element_encode, element_free, element_has_increments,
-    element_init, element_live, head_count, head_find, reset_row, rows_find,
+    element_add_dot, element_clear, element_decode, element_encode, element_free, element_has_increments,
+    element_init, element_live, head_count, head_find, rows_find,
 )
-from everwrite.crdt.ttl.lifetimes cimport has_dropped_write, is_hidden_total, is_hidden_write
+from everwrite.crdt.ttl.lifetimes cimport is_hidden_total, is_hidden_write
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport put_element
@@ -99,9 +99,7 @@ cdef void _splitter_free(Splitter* splitter) noexcept nogil:
 cdef int _add_row(Element* element, const Row* row) noexcept nogil:
     """Add a row of one side. An origin's earlier total may lie on the other side than its current one."""
     cdef Row* held = <Row*>rows_find(element.rows, element.row_count, row.origin)
-    if held == NULL or earlier_total(element.rows, element.row_count, held) != NULL or not (
-        held.counter > held.floor > row.counter > row.floor
-    ):
+    if held == NULL or not held.counter > held.floor > row.counter > row.floor:
         return min(join_rows(&element.rows, &element.row_count, &element.row_capacity, row, 1), 0)
     if (held := keep_total(&element.rows, &element.row_count, &element.row_capacity, held)) == NULL:
         return Status.ERR_MEMORY
@@ -110,33 +108,25 @@ cdef int _add_row(Element* element, const Row* row) noexcept nogil:
     return Status.OK
 
 
-cdef int _add_floor_of_earlier(Element* shown, const Row* hidden) noexcept nogil:
-    """A state brings the resets of a hidden earlier total to the shown side, where the current one would drop them."""
-    cdef Row* row = keep_total(&shown.rows, &shown.row_count, &shown.row_capacity, &shown.rows[shown.row_count - 1])
-    if row == NULL:
-        return Status.ERR_MEMORY
-    row[0] = hidden[0]
-    row.counter, row.floor, row.is_hidden = 0, max(hidden.floor, 1), False
-    return Status.OK
+cdef int add_side(Element* whole, const Element* side) noexcept nogil:
+    cdef int status = Status.OK
+    cdef size_t i
+    for i in range(side.size):
+        status = status or element_add_dot(whole, side.dots[i].dot, side.dots[i].value, side.dots[i].yields)
+    for i in range(side.row_count):
+        status = status or _add_row(whole, &side.rows[i])
+    return status
 
 
 cdef int _gather_side(Keyspace keys, int kind, Slice name, Buffer* stored, Element* whole) noexcept nogil:
     """Copy an element to `stored`, and add its writes and rows to `whole`."""
     cdef Element* side = &keys.element
-    cdef size_t i
     cdef int status = keys.load_element(kind, name)
     if status == 0:
         element_clear(side)
     stored.size = 0
     status = min(status, 0) or element_encode(side, stored) or element_decode(side, buffer_slice(stored))
-    for i in range(side.size):
-        status = status or element_add_dot(whole, side.dots[i].dot, side.dots[i].value, side.dots[i].yields)
-    if kind != KIND_HIDDEN:
-        status = status or join_rows(&whole.rows, &whole.row_count, &whole.row_capacity, side.rows, side.row_count)
-        return min(status, 0)
-    for i in range(side.row_count):
-        status = status or _add_row(whole, &side.rows[i])
-    return status
+    return status or add_side(whole, side)
 
 
 cdef int _store_side(Keyspace keys, const Splitter* splitter, const Head* rule, bint hidden) noexcept nogil:
@@ -155,8 +145,6 @@ cdef int _store_side(Keyspace keys, const Splitter* splitter, const Head* rule, 
         row = &splitter.whole.rows[i]
         if (rule != NULL and is_hidden_total(rule, splitter.whole.rows, splitter.whole.row_count, row)) == hidden:
             status = status or _add_row(side, row)
-        elif not hidden and side.row_count and side.rows[side.row_count - 1].origin == row.origin:
-            status = status or _add_floor_of_earlier(side, row)
     keys.encoded.size = 0
     status = status or element_encode(side, &keys.encoded)
     cdef Slice stored = buffer_slice(&splitter.hidden if hidden else &splitter.shown)
@@ -176,13 +164,6 @@ cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name,
     element_clear(&splitter.whole)
     cdef int status = _gather_side(keys, kind, _own_name(name), &splitter.shown, &splitter.whole)
     status = status or _gather_side(keys, KIND_HIDDEN, name, &splitter.hidden, &splitter.whole)
-    cdef Row* rows = splitter.whole.rows
-    cdef size_t i
-    # An earlier total that the state has dropped would show by its rule, and so reveal the current one on this side.
-    for i in range(1, splitter.whole.row_count if rule == &keys.theirs else 0):
-        if rows[i].origin == rows[i - 1].origin:
-            if has_dropped_write(rule, &keys.head, Dot(rows[i].origin, rows[i].counter)):
-                reset_row(&rows[i])
     return status or _store_side(keys, splitter, rule, True) or _store_side(keys, splitter, rule, False)
 
 
@@ -229,11 +210,6 @@ cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint
             status = _split_element(keys, &splitter, part.kind, part.name, rule)
     _splitter_free(&splitter)
     return status
-
-
-cdef int align_with_state(Keyspace keys) noexcept nogil:
-    cdef const Head* rule = &keys.theirs if head_count(&keys.theirs, KIND_HIDDEN) else NULL
-    return reveal_writes(keys, rule) or (0 if rule == NULL else hide_writes(keys, rule))
 
 
 cdef int put_hidden_string(Keyspace keys, bint with_register) noexcept nogil:

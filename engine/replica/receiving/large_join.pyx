@@ -215,7 +215,7 @@ cdef class LargeJoin:
         cdef bint is_sampled = count >= SAMPLED_ENTRIES or self.copy.shadow.lsm.active.memory >= SAMPLED_BYTES
         if not self.expected_entries and is_sampled and self.copy.kind <= KIND_LAST:
             elements = self.parsed.elements[self.copy.kind]
-            swept = elements.size - reader_left(&self.copy.theirs)
+            swept = elements.size - reader_left(&self.copy.theirs.shown)
             # The entries so far may be removals of this store's elements, which say nothing about the rest.
             self.expected_entries = max(
                 count, min(count * elements.size // max(swept, 1), count + ELEMENT_ENTRIES_MAX * self.checked_elements)

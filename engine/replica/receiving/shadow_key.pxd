@@ -12,6 +12,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.state cimport KIND_LAST
+from everwrite.keys.elements cimport StateCursor
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.log.log_reader cimport LogReader
 from everwrite.replica.receiving.watched_lsm cimport KeyWatch
@@ -35,7 +36,7 @@ cdef class ShadowKey:
 
     # The sweep.
     cdef int kind                       # above KIND_LAST: it is done
-    cdef Reader theirs
+    cdef StateCursor theirs
     cdef Buffer place
     cdef int64_t growth
 

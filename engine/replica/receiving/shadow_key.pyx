@@ -6,7 +6,9 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_CLEAR, Change, Part, change_parse, part_next
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
-from everwrite.crdt.state cimport ELEMENT_KINDS, KIND_LAST, KIND_STRING, head_context_dict, head_decode, head_find
+from everwrite.crdt.state cimport (
+    ELEMENT_KINDS, KIND_HIDDEN, KIND_LAST, KIND_STRING, head_context_dict, head_decode, head_find,
+)
 from everwrite.keys.changes.change_log cimport ChangeLog, ClockBound
 from everwrite.keys.delete_wins cimport forget_stable_delete
 from everwrite.keys.elements cimport SWEPT_ELEMENT_COST, spell_out_context, sweep_some
@@ -16,7 +18,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.packing cimport choose_packing, own_pack
 from everwrite.keys.swept cimport offer_sweep, withdraw_sweep
-from everwrite.keys.ttl.hidden_writes cimport align_with_state
+from everwrite.keys.ttl.hidden_writes cimport reveal_writes
 from everwrite.replica.log.frame_iterator cimport LogFrame, next_change, open_frame
 from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.receiving.watched_lsm cimport WatchedLsm
@@ -163,15 +165,16 @@ cdef class ShadowKey:
         cdef Keyspace shadow = self.shadow
         cdef int status
         if self.kind <= KIND_STRING:
-            check(align_with_state(shadow))
+            check(reveal_writes(shadow, NULL))
         while self.kind < KIND_LAST:
             self.kind += 1
-            if ELEMENT_KINDS >> self.kind & 1 and (
+            if ELEMENT_KINDS >> self.kind & 1 and self.kind != KIND_HIDDEN and (
                 head_find(&shadow.head, self.kind) != NULL or head_find(&shadow.theirs, self.kind) != NULL
             ):
                 check(finish_clear(shadow, self.kind))
                 choose_packing(shadow, self.kind, self.state.change.parts.size)
-                self.theirs, self.place.size = reader_of(self.state.elements[self.kind]), 0
+                self.theirs.shown, self.place.size = reader_of(self.state.elements[self.kind]), 0
+                self.theirs.hidden = reader_of(self.state.elements[<int>KIND_HIDDEN])
                 return 0
         self.kind, self.growth = KIND_LAST + 1, shadow.sizes.growth
         with nogil:

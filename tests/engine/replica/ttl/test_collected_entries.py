@@ -308,3 +308,38 @@ def test_compaction_changes_no_result():
     for seed in seed_range(sized(3, 200)):
         compacted, whole = (unevenly_collected(seed, compacts=each, all_collect=True) for each in (True, False))
         assert {key: (compacted[key], whole[key]) for key in whole if compacted[key] != whole[key]} == {}, seed
+
+
+def diverged_totals(seed):
+    """The counters that differ at the end, after they have expired and restarted often between resyncs."""
+    draw, seconds, stores = Random(seed), 0, sharing(2 + seed % 2, keys=())
+    keys = [b"%d" % number for number in range(200)]
+    for step in range(12):
+        at(seconds := seconds + draw.choice((0.01, 1.7, 2.9, 5)), *stores)
+        for index, key in enumerate(keys):
+            db, dice = draw.choice(stores[: 1 + draw.randrange(len(stores))]), draw.random()
+            ttl = draw.choice((2.005, 4.005, 4.005, 100))
+            if dice < 0.65:
+                db.map(key).increment(b"n", 3**step) if index % 4 else access.increment(db, key, 3**step)
+            elif dice < 0.68:
+                db.delete(key)
+            elif dice < 0.71 and index % 4:
+                db.map(key).pop(b"n", None)
+            if (0.35 < dice < 0.65 or dice > 0.92) and db.kind(key) != "none":
+                db.expire(key, ttl)
+        at(seconds := seconds + 0.001, *stores)
+        (first, second), dice = draw.sample(stores, 2), draw.random()
+        if dice < 0.2:
+            compact_only(first, *stores)
+        elif dice < 0.8:
+            exchange(*stores) if dice < 0.3 else resync(first, second)
+    for _ in range(2):
+        compact_only(stores[0], *stores)
+        exchange(*stores)
+    return [key for key in keys if any(shown(db, key) != shown(stores[0], key) for db in stores)]
+
+
+@pytest.mark.slow
+def test_totals_converge_although_the_stores_hide_different_ones():
+    for seed in (115, 300, 449, 667, 926, 1013, *seed_range(sized(0, 400))):
+        assert diverged_totals(seed) == [], seed
