@@ -12,13 +12,13 @@ from everwrite.crdt.clock cimport Dot, Vector, dot_compare, put_dot, vector_cove
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, ROLE_RUN, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
-    head_kind, head_row, reset_row, rows_find,
+    head_hides_writes, head_kind, head_row, reset_row, rows_find,
 )
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, replace_ttl_entries
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
-from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content
+from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content, takes_new_basis
 from everwrite.util.coding cimport Reader, Slice, buffer_reserve, buffer_slice, put_u8, reader_of, store_u64
 from everwrite.util.status cimport Status
 
@@ -163,7 +163,8 @@ cdef int stamp_yielding(Keyspace keys, bint restores) noexcept nogil:
     # The removal of a sketch has to defeat concurrent adds, so it never yields.
     cdef bint sketch = has_shared_sketch(keys) and not creates, is_plain = sketch and effects & OVERWRITES
     # A row has one basis, which must still let a late delete defeat the writes that a creation only hides.
-    cdef bint ends_writes = effects & OVERWRITES or (creates and not hides_expired_content(keys))
+    cdef bint keeps_hidden = hides_expired_content(keys) or (head_hides_writes(head) and not takes_new_basis(keys))
+    cdef bint ends_writes = effects & OVERWRITES or (creates and not keeps_hidden)
     cdef bint continues = not (stamp or ends_writes) and own != NULL and (
         own.basis & YIELD_MARK and not _is_row_stable(keys, own)
     )

@@ -15,6 +15,9 @@ from everwrite.util.coding cimport Slice
 cdef bint has_other_writers(Keyspace keys, Slice key) noexcept nogil       # another region, or another embedded store
 cdef bint shares_lifetimes(Keyspace keys, Slice key) noexcept nogil    # it has some, and they can read TTL entries
 cdef bint may_share_lifetimes(Keyspace keys, Slice key) noexcept nogil     # it does, or may after a sync
+# An ordered creation may take a lock, so it leaves its origin's unstable basis. A late delete would then defeat the
+# origin's hidden writes only at some replicas, so it removes them.
+cdef bint takes_new_basis(Keyspace keys) noexcept nogil
 # Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil
 # Appended to the finished `keys.delta`, which is parsed as `change`, if it needs one.

@@ -83,15 +83,16 @@ cdef inline bint _writes_entries(Keyspace keys) noexcept nogil:
     return keys.key.data[0] == SPACE_USER and (keys.writes_lifetimes or keys.head.has_record)
 
 
-cdef bint hides_expired_content(Keyspace keys) noexcept nogil:
-    if not keys.expired or head_deadline(&keys.head) == 0 or head_evicted(&keys.head):
-        return False
-    # An ordered write may take a lock, so it gets a new basis. A late delete would then defeat this origin's hidden
-    # writes only at some replicas.
+cdef bint takes_new_basis(Keyspace keys) noexcept nogil:
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
-    if own != NULL and own.basis & YIELD_MARK and keys.yields_in(keys.loaded_key()):
-        if not is_stable_dot(keys, Dot(own.origin, own.context)):
-            return False
+    if own == NULL or not (own.basis & YIELD_MARK and keys.yields_in(keys.loaded_key())):
+        return False
+    return not is_stable_dot(keys, Dot(own.origin, own.context))
+
+
+cdef bint hides_expired_content(Keyspace keys) noexcept nogil:
+    if not keys.expired or head_deadline(&keys.head) == 0 or head_evicted(&keys.head) or takes_new_basis(keys):
+        return False
     return _writes_entries(keys) and has_other_writers(keys, keys.loaded_key())
 
 
@@ -281,6 +282,7 @@ cdef void _plan_birth(Keyspace keys, RecordEdit* edit, const Intent* intent) noe
     cdef const Lifetime* life = &head.lifetime
     cdef bint is_shared = has_other_writers(keys, keys.loaded_key())
     cdef bint clears = not is_shared or intent.deletes or intent.nests or (intent.sets and not intent.ends_ttl)
+    clears |= head_hides_writes(head) and takes_new_basis(keys)
     cdef bint keeps = not clears and (head_kind(head) or head_hides_writes(head))
     cdef int64_t ends = head_deadline(head) or life.ends
     cdef Dot last = _current_life(head, edit)

@@ -648,3 +648,27 @@ def test_without_concurrent_writes_nothing_is_lost(three, seed, only):
                 gossip(draw, three, True)
         converge(three)
         assert [visible(store) for store in three] == [visible(model)] * 3
+
+
+@sends
+@pytest.mark.parametrize("yields", [False, True])
+def test_a_late_delete_defeats_hidden_writes_everywhere_after_a_new_creation(three, yields, send):
+    home, other, _ = three
+    home.set(KEY).add(b"shared")
+    exchange(*three)
+    other.delete(KEY)
+    with ordered(home):
+        home.set(KEY).add(b"hidden")
+    home.expire(KEY, 4)
+    for store in three:
+        store.set_time(START_MS + 10_000)
+    assert home.reap_expired()
+    with ordered(home, yields):
+        home.set(KEY).add(b"new")
+    stream_changes(home, other)
+    send(other, home)
+    exchange(*three)
+    assert not any(b"hidden" in store.key_state(b"\x02" + KEY) for store in three)
+    for _ in range(2):
+        collect_garbage(*three)
+    assert len({store.digest() for store in three}) == 1
