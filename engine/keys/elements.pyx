@@ -409,9 +409,7 @@ cdef int _next_hidden(Reader* r, int kind, Part* part) noexcept nogil:
 
 cdef int _next_of_kind(Reader* r, int kind, Part* part) noexcept nogil:
     cdef int status
-    while True:
-        status = part_next(r, part)
-        if status <= 0:
-            return status
+    while (status := part_next(r, part)) > 0:
         if part.tag == PART_ELEMENT_STATE and part.kind == kind:
-            return 1
+            break
+    return status

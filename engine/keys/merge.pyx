@@ -335,8 +335,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef Dot dot
     cdef int status
     cdef size_t i
-    cdef Written stood
-    cdef Written came
+    cdef Written stood, came
     cdef Ended ended
     cdef const uint8_t* start
     cdef bint own = change.dot.origin == keys.own_origin, first_element = True
@@ -416,7 +415,9 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             first_element = False
             if part.kind != keys.head.pack.kind and ahead.at <= r.at and reader_left(&r) >= PREFETCHED_BYTES_MIN:
                 ahead = _prefetch_elements(keys, r)
-            status = status or _delta_element(keys, change, &part, &seen)
+            # A reset alone, as of a hidden total, leaves the value that this change has written.
+            seen.own = change.dot if part.flags or part.dot_count or not part.floor_count else Dot(0, 0)
+            status, seen.own = status or _delta_element(keys, change, &part, &seen), change.dot
         elif part.tag == PART_EDIT:
             # Only a point-in-time replay gets here without the base.
             if not lacks_base(keys, change) and dot_compare(change.dot, part.over) > 0:
@@ -601,8 +602,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     cdef Part part
     cdef Seen seen
     cdef Slice elements
-    cdef Written held
-    cdef Written came
+    cdef Written held, came
     cdef Replacement loser
     cdef int status = part_next(&r, &part)
     cdef size_t i

@@ -141,9 +141,8 @@ cdef bint _resolve_lone_ttl(Head* head) noexcept nogil:
     """A shortcut for most collections with a TTL: it is the only entry, and no write is late. Whether it applies."""
     cdef const TtlEntry* ttl = head.record.entries
     cdef uint64_t late = max(timestamp_at(ttl.until), ttl.dot.timestamp + 1)
-    if ttl.role != ROLE_TTL or ttl.since or ttl.life.timestamp == 0 or has_value(head) or head.has_expiry:
-        return False
-    if _newest(head, True).timestamp >= late:
+    cdef bint is_whole = ttl.role == ROLE_TTL and ttl.since == 0 and ttl.life.timestamp != 0
+    if not is_whole or has_value(head) or head.has_expiry or _newest(head, True).timestamp >= late:
         return False
     _reset_derived(head)
     head.lifetime.has_content = _find_content(head)

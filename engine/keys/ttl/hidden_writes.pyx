@@ -151,8 +151,10 @@ cdef int _store_side(Keyspace keys, const Splitter* splitter, const Head* rule, 
     if status or slice_equal(buffer_slice(&keys.encoded), stored):
         return status
     kind, name = (<int>KIND_HIDDEN, name) if hidden else (kind, _own_name(name))
-    status = keys.load_element(kind, name)
-    return status if status < 0 else min(merge_element(keys, kind, status == 1, NULL), 0)
+    if (status := keys.load_element(kind, name)) >= 0:
+        notes, keys.notes.wanted = keys.notes.wanted, False     # a move is no conflict
+        status, keys.notes.wanted = merge_element(keys, kind, status == 1, NULL), notes
+    return min(status, 0)
 
 
 cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name, const Head* rule) noexcept nogil:

@@ -17,7 +17,8 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, has_ttl_entry_of
 from everwrite.crdt.ttl.lifetimes cimport (
-    cut_of_run, hide_string, is_same_store, is_ttl_of, newest_added, register_run, remaining_run, timestamp_at,
+    cut_of_run, hide_string, is_same_life, is_same_store, is_ttl_of, newest_added, register_run, remaining_run,
+    timestamp_at,
 )
 from everwrite.keys.conflicts cimport kinds_alive
 from everwrite.keys.deltas cimport delta_begin, delta_end
@@ -197,6 +198,10 @@ cdef void _claim(Keyspace keys, RecordEdit* edit, Dot life, uint64_t end, int64_
         claim = &keys.head.record.entries[i]
         if claim.role == ROLE_CLAIM and timestamp_at(claim.deadline) <= claim.dot.timestamp and not claim.is_replaced:
             since = max(since, claim.upto + 1)
+    for i in range(keys.head.record.count if deadline > edit.now_ms else 0):
+        claim = &keys.head.record.entries[i]
+        if claim.role == ROLE_CLAIM and claim.dot.origin == edit.dot.origin and claim.since >= since:
+            claim.is_replaced |= is_same_life(claim.life, life) and claim.deadline > edit.now_ms
     if since < end:
         claim = add_entry(keys, edit, ROLE_CLAIM, life, deadline)
         claim.since, claim.upto = since, min(end - 1, edit.dot.timestamp)
@@ -209,6 +214,9 @@ cdef void _renew(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t un
     cdef uint64_t since = UINT64_MAX, late = 0
     cdef TtlEntry* ttl
     cdef size_t i
+    for i in range(0 if life.origin else head.record.count + 1):
+        if is_ttl_of(&head.record.entries[i], life) and head.record.entries[i].life.origin == 0:
+            life.timestamp = max(life.timestamp, head.record.entries[i].life.timestamp)
     for i in range(head.record.count + 1):
         ttl = &head.record.entries[i]
         if is_ttl_of(ttl, life):

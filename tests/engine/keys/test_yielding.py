@@ -672,3 +672,18 @@ def test_a_late_delete_defeats_hidden_writes_everywhere_after_a_new_creation(thr
     for _ in range(2):
         collect_garbage(*three)
     assert len({store.digest() for store in three}) == 1
+
+
+def test_an_ordered_creation_keeps_its_value_while_it_resets_a_hidden_total(three):
+    home, *_ = three
+    with ordered(home):
+        home.map(KEY).increment(b"field", 1)
+    home.expire(KEY, 4)
+    home.set_time(START_MS + 10_000)
+    assert home.reap_expired()
+    with ordered(home):
+        home.map(KEY)[b"field"] = b"new"
+    for store in three:
+        store.set_time(START_MS + 10_000)
+    exchange(*three)
+    assert [dict(store.map(KEY)) for store in three] == [{b"field": b"new"}] * 3

@@ -243,6 +243,24 @@ def test_a_late_write_with_a_ttl_does_not_join_a_permanent_namesake():
     assert [set(db.set(KEY)) for db in (a, b)] == [{b"permanent"}] * 2
 
 
+def test_a_ttl_replaces_those_of_lifetimes_that_another_store_has_collected():
+    a, b, c = stores = sharing(3)
+    collect_garbage(*stores)
+    b.expire(KEY, 2)
+    send_changes(b, c)
+    at(3, *stores)
+    c.set(KEY).add(b"new")
+    at(4, *stores)
+    a.expire(KEY, 100)
+    compact_only(c, *stores)
+    at(6, *stores)
+    for db in (b, c):
+        db.expire(KEY, 100)
+    compact_only(a, *stores)
+    b.expire(KEY, 4)
+    assert b.ttl(KEY) == 4
+
+
 def keep_ttl(db, key, number):
     native.put(db, key, b"k%d" % number, db.why(key)["expires_at_ms"] or 0 if key in db else 0)
 

@@ -6,7 +6,7 @@ from everwrite.api.database import open_database
 from everwrite.bindings import access, discarded
 from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type
 from tests.engine.replica.ttl.test_hidden_writes import FILLER
-from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, sharing
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
 from tests.support import native
 from tests.support.stores import collect_garbage, exchange, replayed, send_changes
 
@@ -314,3 +314,43 @@ def test_the_journal_has_the_ttl_of_a_loser_that_arrives(deliver):
     a[KEY] = b"won"
     deliver(b, a)
     assert journaled_expiries(a) == {NOW_MS + 3_600_000}
+
+
+def test_a_new_document_keeps_a_member_whose_hidden_total_it_resets():
+    a, b = sharing(2, keys=())
+    a.json(KEY).set("$", {"count": 0})
+    a.json(KEY).increment("$.count", 1)
+    a.expire(KEY, 4)
+    at(10, a, b)
+    assert a.reap_expired()
+    a.json(KEY).set("$", {"count": 0, "other": 1})
+    exchange(a, b)
+    assert [db.json(KEY).get() for db in (a, b)] == [{"count": 0, "other": 1}] * 2
+
+
+def test_a_state_does_not_journal_a_hidden_field_again():
+    a, b = sharing(2, keys=())
+    native.keep_notes(b)
+    a.map(KEY).increment(b"field", 1)
+    exchange(a, b)
+    native.field_expire_at(a, KEY, b"field", NOW_MS + 5000)
+    a.expire(KEY, 10)
+    at(7, a, b)
+    b.map(KEY).increment(b"field", 10)
+    exchange(a, b)
+    at(20, a, b)
+    a.map(KEY)[b"new"] = b""
+    exchange(a, b)
+    discarded.take_notes(b)
+    a.map(KEY)[b"newer"] = b""
+    resync(a, b)
+    assert journaled_expiries(b) == set()
+
+
+def test_a_key_does_not_grow_with_ttls_that_are_removed_again():
+    a, b = sharing(2)
+    collect_garbage(a, b)
+    for _ in range(100):
+        a.expire(KEY, 1000)
+        a.persist(KEY)
+    assert len(a.key_state(STATE)) < 300
