@@ -46,6 +46,7 @@ class Run:
     saw: float = 0
     written: Time = NEVER
     is_claim: bool = False
+    is_general: bool = False
 
 
 @dataclass(eq=False, slots=True)
@@ -101,7 +102,9 @@ class View:
         if longest := max(self.filled, key=self._rank, default=None):
             self.deadline = max([self.deadline_of(longest), *(each.until for each in self.ttls_of(longest.life))])
             self.rest = replace(self.rest, life=longest.life, saw=0 if self.ttls_of(longest.life) else self.deadline)
+            self.rest.is_general = longest.is_general
         else:
+            self.rest.is_general = all(each.is_general for each in self.ttls_of(self.rest.life))
             self.deadline = max((each.until for each in self.ttls_of(self.rest.life)), default=inf)
         self.newest = max(additions, key=_time, default=None)
         newest = max(
@@ -208,12 +211,13 @@ class Replica:
         runs = [*view.runs, *view.filled, view.rest]
         return all(self._is_stable(each.life) for each in runs) and len(view.shown) == len(view.writes)
 
-    def _claim(self, view: View, update: Update, last: Time, deadline: float, life: Time | None = None) -> None:
+    def _claim(self, view: View, update: Update, last: Time, deadline: float, general: Time | None = None) -> None:
         claims = [each for each in view.runs if each.is_claim and each not in update.replaces]
         claims = [each for each in claims if (view.deadline_of(each), 0) <= _after(each.last)]
         since = max((_after(each.last) for each in claims), default=START)
         if since <= last:
-            update.adds.append(Run(self.region, life or self._life(view), since, last, deadline, is_claim=True))
+            claim = Run(self.region, general or self._life(view), since, last, deadline, is_claim=True)
+            update.adds.append(replace(claim, is_general=bool(general) or view.rest.is_general))
 
     def _give_ttl(self, view, update, until):
         lives = {each.life for each in view.filled if view.deadline_of(each) > view.now_ms} | {self._life(view)}
@@ -221,7 +225,9 @@ class Replica:
         # A region that took the key for permanent has given its late writes no run.
         writers = {each.region for each in (*view.runs, *view.ttls)}
         unstable = [each for each in self.updates if not each.is_stable]
-        last_ms = max((each.time[0] for each in unstable if each.region not in writers), default=0)
+        has_elements = any(each.action == "add" for each in self.updates)
+        written = (each for each in unstable if has_elements or each.action == "count")
+        last_ms = max((each.time[0] for each in written if each.region not in writers), default=0)
         late_life = next((each.life for each in view.ttls if each.is_general and each.until <= last_ms), None)
         lives |= {late_life} - {None}
         live = [each.since for each in view.ttls_of(view.rest.life) if each.until > view.now_ms]
@@ -235,8 +241,8 @@ class Replica:
             update.replaces.update(ttls)
         if is_settled:
             update.replaces |= {each for each in view.runs if self._is_stable(each.last)}
-        if until < inf and (late_life or (view.deadline == inf and unstable and self._is_stable(self._life(view)))):
-            self._claim(view, update, update.time, until, late_life)
+        if until < inf and (late_life or (view.deadline == inf and unstable and (is_settled or view.rest.is_general))):
+            self._claim(view, update, update.time, until, late_life or self._life(view))
 
     def _pexpire(self, view, update, milliseconds, condition=""):
         until = update.time[0] + int(milliseconds)
@@ -291,6 +297,7 @@ class Replica:
             update.replaces.add(last)
         else:
             run = Run(self.region, self._life(view), update.time, update.time, written=START)
+            run.is_general = view.rest.is_general
         is_known = view.deadline < inf or view.ttls_of(view.rest.life) or self._is_stable(run.life)
         run.saw = view.deadline if is_known else 0
         run.written = run.written if update.action == "count" else update.time

@@ -177,14 +177,14 @@ cdef bint _is_settled(Keyspace keys) noexcept nogil:
     return not (head.lifetime.has_ended_run or head_hides_writes(head))
 
 
-cdef bint _has_unstable_updates(Keyspace keys, uint64_t since, bint without_entry) noexcept nogil:
-    cdef Dot last
-    cdef size_t i
-    for i in range(keys.head.size):
-        last = Dot(keys.head.rows[i].origin, keys.head.rows[i].context)
-        if last.timestamp >= since and not is_stable_dot(keys, last):
-            if not (without_entry and has_ttl_entry_of(&keys.head, last.origin)):
-                return True
+cdef bint _has_unstable_updates(Keyspace keys, uint64_t late) noexcept nogil:
+    """With `late`, only those from then on that may be writes without a run."""
+    cdef Row row
+    for row in keys.head.rows[: keys.head.size]:
+        if not is_stable_dot(keys, Dot(row.origin, row.context)):
+            if (row.context if keys.head.collection_count else row.counter) >= late:
+                if not (late and has_ttl_entry_of(&keys.head, row.origin)):
+                    return True
     return False
 
 
@@ -252,7 +252,7 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
         if head.record.entries[i].role >= ROLE_RUN:
             life = Dot(0, max(life.timestamp, edit.stable, head.record.entries[i].life.timestamp))
     _renew(keys, edit, role, life, until)
-    cdef bint claims = life.origin == 0 and not head_deadline(head) and _has_unstable_updates(keys, 0, False)
+    cdef bint claims = life.origin == 0 and not head_deadline(head) and _has_unstable_updates(keys, 0)
     for i in range(head.record.count):
         run = &head.record.entries[i]
         if run.role >= ROLE_RUN and is_settled:
@@ -261,7 +261,7 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
             _renew(keys, edit, role, run.life, until)
         elif run.role == ROLE_TTL and run.life.origin == 0 and run.until <= edit.now_ms:
             # A store that took the key for permanent has given its late writes no run.
-            if _has_unstable_updates(keys, timestamp_at(run.until), True):
+            if _has_unstable_updates(keys, timestamp_at(run.until)):
                 _renew(keys, edit, role, run.life, until)
                 life, claims = run.life, True
     # Also if the register has a run, which another replica may have collected.
