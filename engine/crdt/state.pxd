@@ -57,6 +57,7 @@ cdef enum KindMask:
     # Bit k of an int stands for kind k.
     KINDS_MAX = 30
     ELEMENT_KINDS = (2 << KIND_LAST) - 4 - (1 << KIND_ENDED)    # those whose elements are joined
+    SHOWN_KINDS = ELEMENT_KINDS - (1 << KIND_HIDDEN)            # a state's hidden elements are joined as part of these
 
 # When a score or expiry time replaces that of older, concurrent writes. An optional ninth byte of an element's value.
 cdef enum WriteCondition:

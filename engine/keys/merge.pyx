@@ -17,8 +17,8 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_STRING, SPACE_USER, TTL_EVICTED, Collection, Head, Replacement,
-    Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
+    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_STRING, SHOWN_KINDS, SPACE_USER, TTL_EVICTED, Collection, Head,
+    Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
     head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind, head_partial_deadline,
     head_row, head_string_live, head_ttl_dot, head_write_dot, put_expiry_key, reset_row, rows_insert_at,
 )
@@ -622,12 +622,8 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
         # Whoever lets a state in has checked the drift. After a restart, too, what is written next must be newer.
         if keys.theirs.rows[i].context > keys.clock.last:
             keys.clock.last = keys.theirs.rows[i].context
-    seen.rows = keys.theirs.rows
-    seen.row_count = keys.theirs.size
-    seen.dots = NULL
-    seen.dot_count = 0
-    seen.vector = False
-    status = sweep_kinds(keys, ELEMENT_KINDS & ~(1 << KIND_HIDDEN), &seen, &elements)
+    seen = Seen(keys.theirs.rows, keys.theirs.size, NULL, 0, False, Dot(0, 0))
+    status = sweep_kinds(keys, SHOWN_KINDS, &seen, &elements)
     if status < 0:
         return status
     loser = join_replacement(&keys.head, keys.theirs.replacement)

@@ -7,7 +7,7 @@ from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_CLEAR, Change, Part, 
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_HIDDEN, KIND_LAST, KIND_STRING, head_context_dict, head_decode, head_find,
+    KIND_HIDDEN, KIND_LAST, KIND_STRING, SHOWN_KINDS, head_context_dict, head_decode, head_find,
 )
 from everwrite.keys.changes.change_log cimport ChangeLog, ClockBound
 from everwrite.keys.delete_wins cimport forget_stable_delete
@@ -168,7 +168,7 @@ cdef class ShadowKey:
             check(reveal_writes(shadow, NULL))
         while self.kind < KIND_LAST:
             self.kind += 1
-            if ELEMENT_KINDS >> self.kind & 1 and self.kind != KIND_HIDDEN and (
+            if SHOWN_KINDS >> self.kind & 1 and (
                 head_find(&shadow.head, self.kind) != NULL or head_find(&shadow.theirs, self.kind) != NULL
             ):
                 check(finish_clear(shadow, self.kind))
