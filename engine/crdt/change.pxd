@@ -39,7 +39,7 @@ cdef enum PartTag:
     PART_REPLACEMENT = 13      # the origin's updates of the key since `after` have replaced it
     PART_OLD_LIFETIMES = 14    # of release 0.6; it is skipped
     PART_LIFETIME = 15         # changes the TTL entries, and voids the parts 4 and 9; see ttl/lifetimes.pxd
-    PART_GUARD = 16            # one dot, which a receiver has to hold before the change
+    PART_GUARD = 16            # one dot, which a receiver has to hold first; or none, before removals of hidden writes
     PART_BOUNDED_EXPIRY = 20   # `part_next` reports it as PART_EXPIRY, with a WriteCondition as its flags
 
 cdef enum RegisterFlag:

@@ -5,9 +5,9 @@ from libc.string cimport memset
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
-    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_HEAD, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, PART_SEEN,
-    REGISTER_EXPIRED, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_YIELDS, Change, Part, Patch, change_parse, dot_at,
-    edit_base, floor_at, is_edit, is_eviction, part_builds_on, part_next, patch_next,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_GUARD, PART_HEAD, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT,
+    PART_SEEN, REGISTER_EXPIRED, REGISTER_TOMBSTONE, STAMP_ORDERED, STAMP_YIELDS, Change, Part, Patch, change_parse,
+    dot_at, edit_base, floor_at, is_edit, is_eviction, part_builds_on, part_next, patch_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.databases cimport reserved_range_of
@@ -338,10 +338,10 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef Written stood, came
     cdef Ended ended
     cdef const uint8_t* start
-    cdef bint own = change.dot.origin == keys.own_origin, first_element = True
+    cdef bint own = change.dot.origin == keys.own_origin, first_element = True, spares_own = False
     cdef uint64_t overwritten = overwritten_at(&keys.head), rank = change.basis if change.stamp & STAMP_YIELDS else 0
     seen.rows = NULL
-    seen.own, ended.kind = change.dot, 0
+    ended.kind = 0
     while True:
         start = r.at
         status = part_next(&r, &part)
@@ -353,6 +353,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         seen.dots = part.dots
         seen.dot_count = part.dot_count
         seen.vector = part.tag == PART_CLEAR
+        spares_own |= part.tag == PART_GUARD and part.dot_count == 0    # removals of hidden writes follow
+        seen.own = Dot(0, 0) if spares_own and not (part.tag == PART_ELEMENT and part.flags) else change.dot
         if is_defeated(&keys.head, change) and 1 << part.tag & (
             COMPETING_PARTS if change.basis < keys.head.deleted.timestamp else YIELDING_PARTS
         ):
@@ -401,7 +403,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             if status >= 0 and not _has_lifetime_part(r):
                 status = join_expiry(&keys.head, part.over, 0)
         elif part.tag == PART_CLEAR and part.kind == 1 << KIND_HIDDEN:
-            status = _clear_hidden(keys, seen)
+            status = sweep_kinds(keys, ELEMENT_KINDS, &seen, NULL)  # what its writer had hidden may show here
         elif part.tag == PART_CLEAR:
             status = sweep_kinds(keys, part.kind, &seen, NULL)
             ended.has_lost = ended.kind and ended.checksum != keys.head.sum.low
@@ -415,9 +417,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             first_element = False
             if part.kind != keys.head.pack.kind and ahead.at <= r.at and reader_left(&r) >= PREFETCHED_BYTES_MIN:
                 ahead = _prefetch_elements(keys, r)
-            # A reset alone, as of a hidden total, leaves the value that this change has written.
-            seen.own = change.dot if part.flags or part.dot_count or not part.floor_count else Dot(0, 0)
-            status, seen.own = status or _delta_element(keys, change, &part, &seen), change.dot
+            status = status or _delta_element(keys, change, &part, &seen)
         elif part.tag == PART_EDIT:
             # Only a point-in-time replay gets here without the base.
             if not lacks_base(keys, change) and dot_compare(change.dot, part.over) > 0:
@@ -483,12 +483,6 @@ cdef int _fill_new_pack(Keyspace keys, const Change* change, const uint8_t* firs
     if count > 0:
         parts[0] = r
     return min(count, 1)
-
-
-cdef int _clear_hidden(Keyspace keys, Seen seen) noexcept nogil:
-    """What its writer had hidden may show here. Unlike other clears it follows the change's writes, and spares them."""
-    seen.own = Dot(0, 0)
-    return sweep_kinds(keys, ELEMENT_KINDS, &seen, NULL)
 
 
 cdef bint _has_lifetime_part(Reader parts) noexcept nogil:

@@ -33,4 +33,4 @@ cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint
 cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil
 cdef int put_hidden_string(Keyspace keys, bint with_register) noexcept nogil
 # Some of the elements' writes before their run's cut. Returns 1 if it has not looked at all.
-cdef int put_cut_elements(Keyspace keys) noexcept nogil
+cdef int put_cut_elements(Keyspace keys, bint follows_writes) noexcept nogil

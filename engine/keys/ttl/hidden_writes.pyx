@@ -3,8 +3,8 @@
 from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport (
-    ELEMENT_TOTAL, PART_ELEMENT, PART_FLOORS, Change, Part, part_next, put_clear, put_element_reset, put_floor_list,
-    put_register_end,
+    ELEMENT_TOTAL, PART_ELEMENT, PART_FLOORS, PART_GUARD, Change, Part, part_next, put_clear, put_element_reset,
+    put_floor_list, put_register_end,
 )
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.element_cursor cimport walk_element
@@ -260,12 +260,18 @@ cdef int _put_hidden_elements(Keyspace keys, bint by_name) noexcept nogil:
     return status
 
 
-cdef int put_cut_elements(Keyspace keys) noexcept nogil:
-    return _put_hidden_elements(keys, True)
+cdef inline int _spare_own_writes(Keyspace keys) noexcept nogil:
+    """A guard without dots. The removals behind it leave what the change itself has written."""
+    return put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 0)
+
+
+cdef int put_cut_elements(Keyspace keys, bint follows_writes) noexcept nogil:
+    return (_spare_own_writes(keys) if follows_writes else Status.OK) or _put_hidden_elements(keys, True)
 
 
 cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil:
-    cdef int status = put_hidden_string(keys, with_register) or _put_hidden_elements(keys, False)
+    cdef int status = put_hidden_string(keys, with_register)
     if status or not head_count(&keys.head, KIND_HIDDEN):
         return status
-    return put_clear(&keys.delta, 1 << KIND_HIDDEN, &keys.head, keys.background())
+    status = _spare_own_writes(keys) or _put_hidden_elements(keys, False)
+    return status or put_clear(&keys.delta, 1 << KIND_HIDDEN, &keys.head, keys.background())

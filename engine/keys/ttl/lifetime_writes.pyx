@@ -482,7 +482,7 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
             head.record.entries[i].cut = cut_of_run(head, &head.record.entries[i], upto_ms)
     hide_string(head)
     edit.actions, edit.has_moved_cuts = DROPS_HIDDEN, True
-    status = put_hidden_string(keys, True) or put_cut_elements(keys)
+    status = put_hidden_string(keys, True) or put_cut_elements(keys, False)
     edit.status = min(status, 0)
     if status == 0:
         for i in range(head.record.count):

@@ -109,7 +109,7 @@ cdef void seal_runs(Keyspace keys, RecordEdit* edit, int role) noexcept nogil:
             run.is_replaced = True
     # Or a field that every lifetime writes would keep all its values during an outage.
     if role == ROLE_RUN and head.lifetime.first_ended:
-        edit.status = edit.status or min(put_cut_elements(keys), 0)
+        edit.status = edit.status or min(put_cut_elements(keys, True), 0)
 
 
 cdef bint _is_used(Keyspace keys, const RecordEdit* edit, const TtlEntry* ttl) noexcept nogil:

@@ -193,10 +193,37 @@ def a_permanent_key_outlives_the_ttls_of_its_namesakes(cluster):
     return [key for key in KEYS if set(db.set(key)) != kept[key]]
 
 
+WRITES_AND_READS = [
+    (lambda db, key, n: db.map(key).update({b"same": b"%d" % n}), lambda db, key: int(db.map(key).get(b"same", 0))),
+    (lambda db, key, _: db.set(key).add(b"same"), lambda db, key: b"same" in db.set(key)),
+    (lambda db, key, n: db.sorted_set(key).update({b"same": n}), lambda db, key: db.sorted_set(key).score(b"same")),
+    (lambda db, key, n: db.json(key).set("$", {"same": n}), lambda db, key: (db.json(key).get() or {}).get("same")),
+]
+
+
+def a_write_shows_at_once(cluster):
+    """Each lifetime writes the same element, while the last store is away."""
+    lost, linked = [], cluster.stores[:-1]
+    for number, _ in enumerate((*cluster.steps(linked), *cluster.steps(linked)), 1):
+        cluster.wait(cluster.draw.choice((1, WINDOW_MS)))
+        for key in KEYS[:100]:
+            db, (write, read) = cluster.draw.choice(linked), WRITES_AND_READS[int(key) % len(WRITES_AND_READS)]
+            write(db, key, number)
+            lost += [key] * (read(db, key) not in (number, True))
+            if db.kind(key) == "map" and cluster.draw.random() < 0.3:
+                db.map(key).increment(b"same", 1)
+            if cluster.draw.random() < 0.8:
+                cluster.expire(db, key, WINDOW_MS)
+        if cluster.draw.random() < 0.3:
+            linked[0].reap_expired()
+    return lost
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "promise",
     [
+        a_write_shows_at_once,
         a_renewed_login_keeps_its_fields,
         no_rate_limiter_ends_without_a_ttl,
         no_write_is_lost_to_a_ttl_that_had_passed,
