@@ -135,7 +135,7 @@ cdef void _summarize(Keyspace keys, RecordEdit* edit, TtlEntry* ttl) noexcept no
         if other.dot.origin == edit.dot.origin and other.life.origin == ttl.life.origin and not other.is_replaced:
             summaries += other.role == ROLE_SUMMARY
             if other.role <= ROLE_EVICTION and other.life.timestamp > ttl.life.timestamp:
-                is_older |= not _is_used(keys, edit, other)
+                is_older |= _may_be_missed(keys, other) and not _is_used(keys, edit, other)
     if not is_older:
         return
     cdef TtlEntry* summary = add_entry(keys, edit, ROLE_SUMMARY, ttl.life, ttl.until)

@@ -147,7 +147,7 @@ def _operation(draw: Random, kind: Type) -> str:
     )
 
 
-def _contended_operation(draw: Random, kind: Type) -> str:
+def contended_operation(draw: Random, kind: Type) -> str:
     expire = f"pexpire k {draw.choice(TTLS_MS)} {draw.choice(('nx', 'nx', 'gt', 'lt', 'xx'))}"
     if draw.random() < 0.4:
         return draw.choice([expire, f"{draw.choice(kind.updates)} / {expire}"])
@@ -171,4 +171,4 @@ def random_history(draw: Random, regions: int, name: str = "") -> History:
 
 def contended_history(draw: Random, regions: int) -> History:
     """A history with few idle steps and many conditional TTLs."""
-    return _history(draw, regions, draw.choice(list(TYPES)), 0.8, _contended_operation)
+    return _history(draw, regions, draw.choice(list(TYPES)), 0.8, contended_operation)

@@ -137,7 +137,7 @@ class World:
         self.sent_ms.append(self._now_ms)
         for number, region in enumerate(self.regions):
             mine = [(name, step) for name, step in zip(names, steps, strict=True) if step and step.region == number]
-            run_cases(region, [(name, _encoded_step(step)) for name, step in mine])
+            run_cases(region, [(name, encoded_step(step)) for name, step in mine])
 
     def _meet(self, way: Way, first: Database, second: Database) -> None:
         end_ms = self._now_ms + MEETING_MS
@@ -207,6 +207,6 @@ def new_world(directory: Path, count: int, policy: str, *, finalized: bool = Tru
 
 
 @cache
-def _encoded_step(step: Step) -> bytes:
+def encoded_step(step: Step) -> bytes:
     commands = step.operation.replace("@", str(step.region + 1)).strip("[]").split(" / ")
     return encoded(("multi", *commands, "exec") if step.operation.startswith("[") else tuple(commands))
