@@ -125,6 +125,7 @@ def test_a_rolled_back_replica_forms_no_majority_with_a_lagging_one(members, rol
     assert region.incr(lagging) is None
     assert restored.replicator.membership._register.is_suspended()
     assert_intact(region, 2)
+    region.wait(1.0)  # what it has recovered becomes durable
     assert not restored.replicator.membership._register.is_suspended()
 
 

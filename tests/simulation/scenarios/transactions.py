@@ -81,6 +81,8 @@ class TransactionNode(LeaseNode):
 
     def begin(self) -> None:
         super().begin()
+        # The reactor shares the store, and must not go back to the TTLs of release 0.6 after a plain request.
+        self.store.keeps_records = True
         self._reached = dict.fromkeys(TAKEOVER_STEPS, 0)
 
     def commands_for(self, command: Command) -> list[list[bytes]]:
