@@ -7,7 +7,7 @@ from zlib import crc32
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
-    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_GUARD, PART_LIFETIME, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD,
     REGISTER_TOMBSTONE, STAMP_YIELDS, Change, Part, is_edit, is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport (
@@ -355,7 +355,7 @@ cdef class Page:
         cdef dict elements = {}
         cdef dict ttls = {}
         # A stamped write may also be gone because an earlier delete, collected by now, has defeated it.
-        cdef bint is_history = change.dot.timestamp > self.floor and (
+        cdef bint spares_own = False, is_history = change.dot.timestamp > self.floor and (
             not change.basis or self._is_later(self.keys.head.deleted) or (
                 change.stamp & STAMP_YIELDS and change.dot.timestamp > max(self.keys.defeated_upto, self.keys.opened_at)
             )
@@ -363,7 +363,10 @@ cdef class Page:
         if change.dot.timestamp <= self.floor:
             self._note_preview(self.floor)
         while part_next(&r, &part) == 1:
+            spares_own |= part.tag == PART_GUARD and part.dot_count == 0    # removals of hidden writes follow
             if part.tag != PART_ELEMENT or TRAITS[part.kind].type_kind != kind or not self._shows(kind, part.name):
+                continue
+            if spares_own and not part.flags and data_type.shown_name(part.name) in elements:
                 continue
             check(self.keys.load_element(kind, part.name))
             self.size += ELEMENT_BYTES + part.name.size

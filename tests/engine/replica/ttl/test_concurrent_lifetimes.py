@@ -354,3 +354,17 @@ def test_a_key_does_not_grow_with_ttls_that_are_removed_again():
         a.expire(KEY, 1000)
         a.persist(KEY)
     assert len(a.key_state(STATE)) < 300
+
+
+def test_a_lagging_feed_has_the_write_of_each_lifetime(tmp_path):
+    (b,) = sharing(1, keys=())
+    with open_database(tmp_path, "os", background=False, now_ms=NOW_MS) as a:
+        exchange(a, b)
+        feed = a.watch(KEY)
+        for number in range(8):
+            at(20 * number, a)
+            a.map(KEY)[b"field"] = b"%d" % number
+            a.expire(KEY, 4)
+        values = [event.elements[b"field"] for event in feed.poll(0) if event.op == "set"]
+        assert None not in values
+        assert values[-1] == b"7"
