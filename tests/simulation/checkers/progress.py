@@ -50,6 +50,7 @@ class ProgressWatch:
         self._conditions: dict[Node, object] = {}
         self._disturbed_at = defaultdict[object, float](float)  # by node, and by set of two nodes
         self._committed_at = defaultdict[tuple[str, int], float](float)  # by region and partition
+        self._sets_seen_at = defaultdict[tuple[str, int], dict[WriteSets, float]](dict)  # likewise
         self._write_sets: dict[str, tuple[Ring, dict[WriteSets, list[int]]]] = {}
         self._world.after(POLL_SECONDS, self._poll)
 
@@ -96,9 +97,13 @@ class ProgressWatch:
                         self._committed_at[region, partition] = max(self._committed_at[region, partition], sample.at)
                 if not leased and self._is_overdue(sample.at) and (calm := self._majority(sets, replicas, node)):
                     raise Stalled(self._text(f"no majority has acknowledged the writes of {node}", calm))
-            late = [each for each in partitions if leased and self._is_overdue(self._committed_at[region, each])]
-            if late and (calm := self._majority(sets, replicas)):
-                raise Stalled(self._text(f"no leader has committed in the partitions {late}", calm))
+            for partition in partitions if leased else ():
+                seen_at = self._sets_seen_at[region, partition]
+                seen_at[sets] = self._world.now
+                # Nodes that have only just become a majority, by a ring change, have had no time to commit.
+                recent = tuple(each for old, at in seen_at.items() if not self._is_overdue(at) for each in old)
+                if self._is_overdue(self._committed_at[region, partition]) and (calm := self._majority(recent, nodes)):
+                    raise Stalled(self._text(f"no leader has committed in partition {partition}", calm))
         members = [node for node in nodes if node.identity.node in ring.data_nodes()]
         alarmed = [node for node in members if node.awake and node.replicator.leases.stalled]
         if alarmed and self._is_undisturbed(members):
