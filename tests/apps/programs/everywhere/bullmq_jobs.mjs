@@ -11,6 +11,8 @@ const partsOf = (name) => [`${name}/0`, `${name}/1`];
 
 async function run(job) {
   if (job.name.endsWith("flow")) assert.deepEqual(Object.values(await job.getChildrenValues()).sort(), partsOf(job.name));
+  // As with one Redis, the nearest worker wins the race for a job whenever it is idle. Keep it busy, so that all get work.
+  await setTimeout(80);
   note("ran", job.name);
   return job.name;
 }
