@@ -86,8 +86,8 @@ cdef class Committer:
         return Status.OK
 
     cdef int settle(self, int status, int committed) except? -1:
-        self.keys.errors.check(status)
-        self.keys.errors.check(committed)
+        if status < 0 or committed < 0:
+            self.keys.errors.check(status if status < 0 else committed)
         if self.maintenance.thread is None and not self.keys.errors.closed and not self.keys.atomic:
             self.maintenance.maintain()
         if self.keys.log.guard.watches_local(self.keys.log.wal.end) and self.keys.log.guard.local_until:
