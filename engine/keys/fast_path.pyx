@@ -554,8 +554,8 @@ cdef inline inlined_int _write_plain(Keyspace keys, Plain* plain, const Update* 
     group.size = _put_piece(_put_piece(_put_piece(at, update.part), update.value), update.tail) - group.data
 
     cdef const int64_t* total = &plain.total if plain.form == PLAIN_COUNTER else NULL
-    cdef Sum before = no_sum()
-    if live_before:
+    cdef Sum before = plain_item(plain.dot, NULL, plain.dot, 0, plain.place) if live_before else no_sum()
+    if total != NULL or plain.deadline:     # apart, so that the compiler inlines the common case
         before = plain_item(plain.dot, total, plain.ttl.dot, plain.deadline, plain.place)
     keys.replace_head(key, plain.leaf, before, update.item, <int>live - <int>live_before)
     keys.user_change_count += 1
