@@ -186,7 +186,7 @@ cdef int _write_totals(Keyspace keys, int kind) noexcept nogil:
                 store_score(text, element_score(&keys.element))
             else:
                 show_element(&keys.element, <char*>text, &value)
-            deadline = loaded_field_deadline(keys, name) if kind == Kind.KIND_MAP else 0
+            deadline = loaded_field_deadline(keys, name) if TRAITS[kind].expiring else 0
             status = <int>min(deadline, 0) or put_element(keys, kind, name, ELEMENT_WRITE, value, 0, True)
             if status == Status.OK and deadline:
                 status = put_kept_field_ttl(keys, name, deadline)
