@@ -209,7 +209,8 @@ def a_write_shows_at_once(cluster):
         for key in KEYS[:100]:
             db, (write, read) = cluster.draw.choice(linked), WRITES_AND_READS[int(key) % len(WRITES_AND_READS)]
             write(db, key, number)
-            lost += [key] * (read(db, key) not in (number, True))
+            shown = read(db, key)
+            lost += [key] * (shown is not True and shown != number)
             if db.kind(key) == "map" and cluster.draw.random() < 0.3:
                 db.map(key).increment(b"same", 1)
             if cluster.draw.random() < 0.8:
