@@ -118,11 +118,10 @@ def set_settings(
     file: Path | None,
     dry_run: bool,
     yes: bool,
-    force: bool,
-    expect: int | None,
     wait: int,
     address: str,
     output: str,
+    **conditions: Any,
 ) -> None:
     """Change settings atomically in all regions.
 
@@ -139,7 +138,7 @@ def set_settings(
             body["settings"] = nested(flat(content))
         except ConfigError as error:
             raise ConfigError(f"{file}: {error}") from None
-    body |= {"expect": expect, "force": force}
+    body |= conditions
     _change(address, body, review(address, {"config": body}, output, dry_run=dry_run, yes=yes), wait, output)
 
 
@@ -148,15 +147,7 @@ def set_settings(
 @click.option("--with-nodes", is_flag=True, help="Also return the rings to the nodes of that version.")
 @_change_options
 def rollback(
-    version: int,
-    with_nodes: bool,
-    dry_run: bool,
-    yes: bool,
-    force: bool,
-    expect: int | None,
-    wait: int,
-    address: str,
-    output: str,
+    version: int, with_nodes: bool, dry_run: bool, yes: bool, wait: int, address: str, output: str, **conditions: Any
 ) -> None:
     """Restore an earlier VERSION as a new version."""
     body: dict[str, Any] = {"version": version}
@@ -168,11 +159,11 @@ def rollback(
         # Unlike a file, an earlier version does not omit a residency rule by accident.
         removed = settings_by_path(kept[max(kept)]).keys() - settings_by_path(kept[version]).keys()
         body["changes"] = {path: None for path in removed if path.endswith((".regions", ".standby"))}
-    body |= {"expect": expect, "force": force}
+    body |= conditions
     if not dry_run:
         _change(address, body, approve(address, {"config": body}, yes=yes), wait, output)
         return
-    _preview_rollback(address, version, expect, output, with_nodes=with_nodes)
+    _preview_rollback(address, version, body["expect"], output, with_nodes=with_nodes)
     preview(address, {"config": body}, output)
     if output != "json":
         click.echo(DRY_RUN_NOTE)

@@ -46,26 +46,15 @@ def database() -> None:
 @_merge_option
 @dry_run_option
 @yes_option
-def take_over(
-    number: int,
-    region: str,
-    address: str,
-    output: str,
-    alias: int,
-    to: str | None,
-    force: bool,
-    merge: bool,
-    dry_run: bool,
-    yes: bool,
-) -> None:
+def take_over(number: int, address: str, output: str, merge: bool, dry_run: bool, yes: bool, **fields: Any) -> None:
     """Serve database NUMBER of a lost REGION elsewhere.
 
     The standby copy becomes the database --as of another region, where unchanged workers can drain it. Writes of
     REGION that arrive later are set aside: see `everwrite conflicts list --unreplicated`.
     """
-    if to is None:
+    if fields["to"] is None:
         require_named_node("--to")
-    body = {"database": number, "region": region, "alias": alias, "to": to, "force": force} | _merging(merge)
+    body = {"database": number, **fields} | _merging(merge)
     review(address, {"take_over": body}, output, dry_run=dry_run, yes=yes)
     _tell_served(_post(address, "take-over", **body), output)
 
@@ -76,15 +65,13 @@ def take_over(
 @_merge_option
 @dry_run_option
 @yes_option
-def hand_back(
-    number: int, region: str, address: str, output: str, force: bool, merge: bool, dry_run: bool, yes: bool
-) -> None:
+def hand_back(number: int, address: str, output: str, merge: bool, dry_run: bool, yes: bool, **fields: Any) -> None:
     """Return database NUMBER to its REGION.
 
     REGION becomes their home again, and continues with the keys as they are. If it was expelled, this frees the number
     of --as: the database must be empty, or --force deletes its keys, except under a prefix whose `keeper` is REGION.
     """
-    body = {"database": number, "region": region, "force": force} | _merging(merge)
+    body = {"database": number, **fields} | _merging(merge)
     review(address, {"hand_back": body}, output, dry_run=dry_run, yes=yes)
     _tell_served(_post(address, "hand-back", **body), output)
 

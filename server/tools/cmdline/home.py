@@ -71,7 +71,7 @@ def move(
         return
     fields = _keys(prefix, database=database) | ({"failover": failover} if failover else {})
     fields |= {} if seal is None else {"seal": seal}
-    _move(address, fields, region, output, force=force, dry_run=dry_run, yes=yes)
+    _move(address, fields | {"region": region, "force": force}, output, dry_run=dry_run, yes=yes)
 
 
 @home.command()
@@ -92,7 +92,7 @@ def clear(prefix: str, address: str, output: str, database: bool, ordered: bool,
     if ordered:
         _move_ordered(address, prefix, {"force": force}, output)
     else:
-        _move(address, _keys(prefix, database=database), None, output, force=force, dry_run=dry_run)
+        _move(address, _keys(prefix, database=database) | {"region": None, "force": force}, output, dry_run=dry_run)
 
 
 def _move_ordered(address: str, database: str, body: dict[str, object], output: str) -> None:
@@ -113,17 +113,7 @@ def _keys(prefix: str, *, database: bool) -> dict[str, object]:
     return {"database": int(prefix)}
 
 
-def _move(
-    address: str,
-    fields: dict[str, object],
-    region: str | None,
-    output: str,
-    *,
-    force: bool,
-    dry_run: bool,
-    yes: bool = False,
-) -> None:
-    body = {**fields, "region": region, "force": force}
+def _move(address: str, body: dict[str, object], output: str, *, dry_run: bool, yes: bool = False) -> None:
     review(address, {"homes": [body]}, output, dry_run=dry_run, yes=yes)
     homes = call_node(address, "POST", "/v1/homes", body)
     rows = [("prefix", "home", "since", "failover")]

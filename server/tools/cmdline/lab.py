@@ -2,7 +2,7 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -52,17 +52,7 @@ data_option = click.option(
 )  # fmt: skip
 @parent_pid_option
 @click.pass_context
-def lab(
-    ctx: click.Context,
-    data: Path | None,
-    regions: int,
-    nodes: int,
-    base_port: int,
-    witness: bool,
-    wan: bool,
-    topology: str,
-    given: tuple[str, ...],
-) -> None:
+def lab(ctx: click.Context, /, data: Path | None, given: tuple[str, ...], **layout: Any) -> None:
     """Run a cluster of several regions on this machine.
 
     Without a command, starts the regions (by default us-east, eu-west and apac) in the foreground, and drains them on
@@ -73,7 +63,7 @@ def lab(
         return
     from everwrite.server.tools.labs.plan import LabPlan
 
-    plan = LabPlan(base_port=base_port, nodes=nodes, wan=wan, regions=regions, topology=topology, witness=witness)
+    plan = LabPlan(**layout)
     import trio
 
     from everwrite.server.tools.labs.lab import Lab, LabOptions

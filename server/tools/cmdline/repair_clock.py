@@ -4,6 +4,7 @@ import json
 import logging
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -26,9 +27,7 @@ __all__ = ["repair_clock"]
     help="The largest value of this setting in the cluster.",
 )
 @output_option
-def repair_clock(
-    directories: tuple[Path, ...], dry_run: bool, keep_expiry: bool, force: bool, max_clock_drift_ms: int, output: str
-) -> None:
+def repair_clock(directories: tuple[Path, ...], dry_run: bool, output: str, **options: Any) -> None:
     """Repair a store whose clock ran ahead.
 
     Correct the system clock and stop the node first. The timestamps in DIRECTORY that lie in the future are moved back
@@ -39,9 +38,7 @@ def repair_clock(
     log = logging.getLogger("everwrite.clock")
     was_disabled, log.disabled = log.disabled, True  # opening such a store logs the advice to run this command
     try:
-        found = clock_repair.repair_clock(
-            *directories, dry_run=dry_run, keep_expiry=keep_expiry, force=force, max_clock_drift_ms=max_clock_drift_ms
-        )
+        found = clock_repair.repair_clock(*directories, dry_run=dry_run, **options)
     finally:
         log.disabled = was_disabled
     for each in found:

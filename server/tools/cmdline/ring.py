@@ -136,15 +136,7 @@ def pin(address: str, output: str, databases: tuple[int, ...], buckets: tuple[st
 @click.option("--replication-factor", type=int, default=3, show_default=True, help="As in the nodes' settings.")
 @click.option("--force", is_flag=True, help="Replace an existing ring, and do not check the new one against the data.")
 @click.option("--dry-run", is_flag=True, help="Only show the ring that would be written.")
-def recover(
-    path: Path,
-    region: str,
-    members: tuple[str, ...],
-    partitions: int,
-    replication_factor: int,
-    force: bool,
-    dry_run: bool,
-) -> None:
+def recover(path: Path, region: str, members: tuple[str, ...], dry_run: bool, **options: Any) -> None:
     """Rebuild a region's lost ring.
 
     STORE is the data directory of a stopped node. Backups of release 0.1 lack the ring. Name every member as of the
@@ -156,16 +148,7 @@ def recover(
 
     nodes = [_member(text) for text in members]
     with open_database(path, create=False) as store:
-        rebuilt = recover_ring(
-            store,
-            path,
-            region,
-            nodes,
-            partitions=partitions,
-            replication_factor=replication_factor,
-            force=force,
-            dry_run=dry_run,
-        )
+        rebuilt = recover_ring(store, path, region, nodes, dry_run=dry_run, **options)
     text = f"ring {rebuilt.epoch} of region {region} with {', '.join(sorted(rebuilt.nodes))}"
     click.echo(f"would write {text}\n{DRY_RUN_NOTE}" if dry_run else f"wrote {text}: start the node")
 

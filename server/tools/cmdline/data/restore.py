@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -121,6 +121,7 @@ def _parse_time(_ctx: click.Context, _param: click.Parameter, text: str | None) 
 @click.pass_context
 def restore(
     ctx: click.Context,
+    /,
     path: str,
     to: Path | None,
     address: str | None,
@@ -132,16 +133,14 @@ def restore(
     databases: tuple[int, ...],
     from_region: str | None,
     existing: Existing,
-    allow_empty: bool,
-    allow_eviction: bool,
     allow_inexact: bool,
     dry_run: bool,
-    config: bool | None,
     redis: str | None,
     erasures_from: str | None,
     scratch: Path | None,
     key_file: Path | None,
     output: str,
+    **flags: Any,
 ) -> None:
     """Restore a backup, optionally to a point in time.
 
@@ -239,11 +238,9 @@ def restore(
             scope,
             reporter.refuse,
             existing,
-            config,
-            dry_run,
-            allow_empty,
-            from_region is not None,
-            allow_eviction,
+            dry_run=dry_run,
+            needs_region=from_region is not None,
+            **flags,
         )
         if backup_id is None:
             _explain_choice(entries, job, until_ms or math.inf, reporter, before_flush=before_flush)

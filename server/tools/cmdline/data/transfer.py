@@ -101,17 +101,7 @@ def _redis(url: str, option: str, side: str, password_file: Path | None, login: 
 @redis_node_option("target")
 @login_options
 @output_option
-def import_(
-    source: str,
-    target: str,
-    source_password_file: Path | None,
-    source_tls_ca: Path | None,
-    source_tls_cert: Path | None,
-    source_tls_key: Path | None,
-    allow_inexact: bool,
-    output: str,
-    **flags: bool,
-) -> None:
+def import_(source: str, target: str, allow_inexact: bool, output: str, **flags: Any) -> None:
     """Import from Redis, Valkey or KeyDB.
 
     Copies all databases and functions, and a server's search indexes, into a running cluster.
@@ -128,7 +118,7 @@ def import_(
         raise click.UsageError("--verify-only writes nothing, so it excludes --follow, --flush and --dry-run")
     if not is_url and (flags["follow"] or flags["scan"]):
         raise click.UsageError("--follow and --scan need a redis:// URL as SOURCE")
-    at = source_of(source, source_password_file, source_tls_ca, source_tls_cert, source_tls_key)
+    at = source_of(source, **{name: flags.pop(name) for name in [*flags] if name.startswith("source_")})
     to = _node(target, "--to")
     stop = threading.Event()
     options = Options(stop=stop, on_following=lambda: stop_on_signal(stop), **flags)

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -70,21 +70,7 @@ _OPTIONS: Final = {
     "--powerdns", "socket", type=click.Path(path_type=Path), metavar="PATH",
     help="Serve PowerDNS's remote backend on this Unix socket instead.",
 )  # fmt: skip
-def dns(
-    zone: str,
-    regions: tuple[str, ...],
-    nodes: tuple[str, ...],
-    near: tuple[str, ...],
-    geoip: Path | None,
-    places: tuple[str, ...],
-    by_latency: bool,
-    weights: tuple[str, ...],
-    servers: tuple[str, ...],
-    ttl: int,
-    host: str,
-    port: int,
-    socket: Path | None,
-) -> None:
+def dns(nodes: tuple[str, ...], geoip: Path | None, host: str, port: int, socket: Path | None, **zone: Any) -> None:
     """Run a DNS server with regional failover.
 
     The zone's name resolves to the nearest regions that are not down. REGION.ZONE resolves to one region, whatever its
@@ -98,10 +84,7 @@ def dns(
     from everwrite.server.control.traffic.weights import Weights
 
     try:
-        served = zone_of(
-            zone, regions, near=near, weights=weights, servers=servers, ttl=ttl, places=places, geoip=geoip,
-            by_latency=by_latency,
-        )  # fmt: skip
+        served = zone_of(geoip=geoip, **zone)
     except ZoneError as error:
         raise click.BadParameter(str(error), param_hint=_OPTIONS[error.part]) from None
     endpoints = [endpoint_of(node) for node in nodes]
