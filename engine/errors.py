@@ -5,6 +5,7 @@ Each message names what was wrong, where, and what to do about it.
 
 import enum
 from collections.abc import Mapping
+from typing import Self
 
 __all__ = [
     "AuthenticationError",
@@ -260,6 +261,11 @@ class Unavailable(EverwriteError):
         self.required = required
         self.alive = alive
 
+    @classmethod
+    def counted(cls, message: str, required: int = 1, alive: int = 0) -> Self:
+        """The error with its counts also at the end of the message, where clients read them."""
+        return cls(f"{message} (required {required}, alive {alive})", required=required, alive=alive)
+
 
 class Recovering(Unavailable):
     """This node may lack what it once acknowledged, and takes no part until it has caught up; nothing was applied.
@@ -268,28 +274,30 @@ class Recovering(Unavailable):
     """
 
 
-class WriteTimeout(EverwriteError, TimeoutError):
+class _QuorumTimeout(EverwriteError, TimeoutError):
+    def __init__(self, message: str, *, received: int = 0, required: int = 0) -> None:
+        super().__init__(message)
+        self.received = received
+        self.required = required
+
+    @classmethod
+    def counted(cls, message: str, received: int = 0, required: int = 1) -> Self:
+        """The error with its counts also at the end of the message, where clients read them."""
+        return cls(f"{message} (received {received}, required {required})", received=received, required=required)
+
+
+class WriteTimeout(_QuorumTimeout):
     """Too few replicas acknowledged a write in time: it is applied on some, and may reach the others later.
 
     Attributes: `received` and `required` (numbers of replicas).
     """
 
-    def __init__(self, message: str, *, received: int = 0, required: int = 0) -> None:
-        super().__init__(message)
-        self.received = received
-        self.required = required
 
-
-class ReadTimeout(EverwriteError, TimeoutError):
+class ReadTimeout(_QuorumTimeout):
     """Too few replicas told in time what they hold of the keys; nothing was applied.
 
     Attributes: `received` and `required` (numbers of replicas).
     """
-
-    def __init__(self, message: str, *, received: int = 0, required: int = 0) -> None:
-        super().__init__(message)
-        self.received = received
-        self.required = required
 
 
 class Behind(EverwriteError, TimeoutError):

@@ -366,11 +366,10 @@ class ConfigAgent:
         if replies.first is not None:
             return replies.first
         if replies.maybe_executed:
-            raise WriteTimeout(
+            raise WriteTimeout.counted(
                 f"{[*replies.failures][-1]} did not answer the change request: `everwrite config history` "
-                "shows whether it was made (received 0, required 1)",
-                received=0, required=1,
-            )  # fmt: skip
+                "shows whether it was made"
+            )
         if here:
             raise refused("no node with data can be reached in this region; nothing was done")
         return None
@@ -609,11 +608,10 @@ class ConfigAgent:
             while self.document.epoch < after.epoch:
                 if trio.current_time() >= deadline or not self._council.could_settle(self._reached()):
                     cause = f"; {problem}" if (problem := self.problem()) else ""
-                    raise WriteTimeout(
+                    raise WriteTimeout.counted(
                         "too few nodes have agreed in time: `everwrite config history` will show whether the change "
-                        f"was made{cause} (received 0, required 1)",
-                        received=0, required=1,
-                    )  # fmt: skip
+                        f"was made{cause}"
+                    )
                 with trio.move_on_after(TICK_SECONDS):
                     await self._changed.wait()
                 self._check_votes()
@@ -703,7 +701,7 @@ class ConfigAgent:
 
 def refused(why: str) -> Unavailable:
     """The error of a change of which nothing was done."""
-    return Unavailable(f"{why} (required 1, alive 0)", required=1, alive=0)
+    return Unavailable.counted(why)
 
 
 def _raised(answer: _Answer) -> EverwriteError:

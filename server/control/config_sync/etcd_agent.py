@@ -276,11 +276,9 @@ class EtcdAgent(ConfigAgent):
                 if not sent:
                     raise refused(f"{error}; nothing was done") from None
                 if trio.current_time() >= deadline:
-                    raise WriteTimeout(
-                        f"{error}: `everwrite config history` will show whether the change was made "
-                        "(received 0, required 1)",
-                        received=0, required=1,
-                    ) from None  # fmt: skip
+                    raise WriteTimeout.counted(
+                        f"{error}: `everwrite config history` will show whether the change was made"
+                    ) from None
             await trio.sleep(TICK_SECONDS)
 
     async def _keep_voters(self) -> None:

@@ -115,11 +115,9 @@ class Pinning(Runner):
                 self._pins.order(new)
                 self._transport.local_write()
         if missing := missing or await self._unconfirmed():
-            raise Unavailable(
-                f"no scope was changed: {', '.join(missing)} did not confirm the pins of regional keys: try again "
-                "(required 1, alive 0)",
-                required=1, alive=0,
-            )  # fmt: skip
+            raise Unavailable.counted(
+                f"no scope was changed: {', '.join(missing)} did not confirm the pins of regional keys: try again"
+            )
 
     async def _unconfirmed(self) -> list[str]:
         with trio.move_on_after(CONFIRM_SECONDS):
@@ -135,11 +133,11 @@ class Pinning(Runner):
         if obstacle := next((each for each in answers.values() if each), ""):
             raise ValueError(obstacle)
         if missing:
-            raise Unavailable(
-                f"nothing was pinned: every node must take part, but {', '.join(missing)} did not answer "
-                f"(required {len(answers) + len(missing)}, alive {len(answers)})",
-                required=len(answers) + len(missing), alive=len(answers),
-            )  # fmt: skip
+            raise Unavailable.counted(
+                f"nothing was pinned: every node must take part, but {', '.join(missing)} did not answer",
+                len(answers) + len(missing),
+                len(answers),
+            )
 
     def _prepare(self) -> str:
         """Why this node cannot take an order; empty if it can."""

@@ -84,11 +84,10 @@ class RingKeeper(Runner):
         if request.error is not None:
             raise ConfigError(f"nothing was cancelled: {request.error}")
         if request.ring is None:
-            raise WriteTimeout(
+            raise WriteTimeout.counted(
                 f"no majority of {', '.join(ring.voters())} has agreed in time: `everwrite operations` will show "
-                "whether the change was cancelled (received 0, required 1)",
-                received=0, required=1,
-            )  # fmt: skip
+                "whether the change was cancelled"
+            )
 
     def _final(self, ring: Ring) -> str | None:
         if not (former := former_nodes(self._store, ring)):

@@ -51,11 +51,10 @@ class Arrivals:
         deadline = trio.current_time() + seconds
         while positions and (lack := lack_of(self._store.applied, positions)) and not self._admits_states(positions):
             if (now := trio.current_time()) >= deadline:
-                raise ReadTimeout(
+                raise ReadTimeout.counted(
                     f"a transaction of origin {lack.origin:016x} on the key has not replicated to this node yet: "
-                    "try again (received 0, required 1)",
-                    received=0, required=1,
-                )  # fmt: skip
+                    "try again"
+                )
             with trio.move_on_at(min(deadline, now + GATE_POLL_SECONDS)):
                 await self.reach(positions)
 

@@ -98,11 +98,10 @@ class Stages:
         until = deadline - seconds_until(deadline) / 4
         while not self.frontend.policy.knows(command.user):
             if trio.current_time() >= until:
-                raise Unavailable(
+                raise Unavailable.counted(
                     f"the user has not replicated to {self.coordination.node} yet, or was deleted; nothing was done: "
-                    "try again (required 1, alive 0)",
-                    required=1, alive=0,
-                )  # fmt: skip
+                    "try again"
+                )
             await trio.sleep(USER_POLL_SECONDS)
 
     def _runs_here(self, command: Command, keys: list[bytes]) -> bool:

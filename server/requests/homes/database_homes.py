@@ -35,7 +35,5 @@ async def move_databases(homes: Homes, mover: Mover, before: Settings, after: Se
             raise ConfigError(f"{path} was not changed: {error}") from None
         except Unavailable as error:
             done = f"; repeat the change, since database {', '.join(moved)} has moved already" if moved else ""
-            raise Unavailable(
-                f"{path} was not changed: {error}{done} (required 1, alive 0)", required=1, alive=0
-            ) from None
+            raise Unavailable.counted(f"{path} was not changed: {error}{done}") from None
         moved.append(str(number))

@@ -282,11 +282,10 @@ class RegionalDatabases:
         if findings.objections:
             raise ConfigError(f"{path} was not changed: {findings.objections[0]}")
         if findings.silent:
-            raise Unavailable(
+            raise Unavailable.counted(
                 f"{path} was not changed: every node must confirm a change of scope, but "
-                f"{findings.silent[0]} is unreachable from {self._region}/{self._node} (required 1, alive 0)",
-                required=1, alive=0,
-            )  # fmt: skip
+                f"{findings.silent[0]} is unreachable from {self._region}/{self._node}"
+            )
 
     async def confirm(self, before: Settings, after: Settings) -> None:
         """Wait a bounded time until all nodes have applied a change of scope, so that clients can start at once.
@@ -300,11 +299,10 @@ class RegionalDatabases:
         keepers = {each.keeper for each in survey.prefixes if each.regional and each.keeper}
         for name in (await self.survey()).silent if keepers else ():
             if keepers != {name.partition("/")[0]}:
-                raise WriteTimeout(
+                raise WriteTimeout.counted(
                     f"{survey.paths} was changed, but {name} has not confirmed it: stop its clients, which use the "
-                    "keeper's keys until it is reachable (received 0, required 1)",
-                    received=0, required=1,
-                )  # fmt: skip
+                    "keeper's keys until it is reachable"
+                )
 
     async def release(self, before: Settings, after: Settings) -> None:
         """Lift the fences of a change of scope that is not made."""

@@ -79,8 +79,5 @@ class ResidencyGate:
             for key in keys
         )
         if changing or self.bars(keys):
-            raise Unavailable(
-                "the regions of the key are changing; nothing was done: try again (required 1, alive 0)",
-                required=1, alive=0,
-            )  # fmt: skip
+            raise Unavailable.counted("the regions of the key are changing; nothing was done: try again")
         self.quorums_end_at = max(self.quorums_end_at, deadline)

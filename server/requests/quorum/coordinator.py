@@ -393,11 +393,11 @@ class Coordination:
             lack = quorums.too_few_alive(key, level, writes=writes)
             if lack is not None:
                 alive, required = lack
-                raise Unavailable(
-                    "too few replicas of this region are alive; nothing was done: try again, or ask for the level ONE "
-                    f"(required {required}, alive {alive})",
-                    required=required, alive=alive,
-                )  # fmt: skip
+                raise Unavailable.counted(
+                    "too few replicas of this region are alive; nothing was done: try again, or ask for the level ONE",
+                    required,
+                    alive,
+                )
 
     def replica_counts(self, key: bytes, level: Level) -> tuple[int, int]:
         """How many replicas of a key a level requires, and how many are alive."""

@@ -400,12 +400,12 @@ class GlobalQuorum:
             told = {}
         if len(told) < required - held or (not held and self._own_region not in told):
             missing = ", ".join(sorted(set(regions) - told.keys()))
-            error = WriteTimeout(
+            error = WriteTimeout.counted(
                 f"written in this region, but not acknowledged by {missing} in time, or overtaken by a write there: it "
-                "still spreads, but whether it survives is unknown "
-                f"(received {len(told) + held}, required {required})",
-                received=len(told) + held, required=required,
-            )  # fmt: skip
+                "still spreads, but whether it survives is unknown",
+                len(told) + held,
+                required,
+            )
             # Of the regions that are left there is no majority.
             if len(names) - unseen < required:
                 return error
@@ -416,19 +416,15 @@ class GlobalQuorum:
         required = quorum_of(len(names))
         if len(told) < required or self._own_region not in told:
             missing = ", ".join(sorted(set(names) - told.keys()))
-            raise ReadTimeout(
-                f"too few regions answered in time, {missing} didn't; nothing was done: try again "
-                f"(received {len(told)}, required {required})",
-                received=len(told), required=required,
-            )  # fmt: skip
+            raise ReadTimeout.counted(
+                f"too few regions answered in time, {missing} didn't; nothing was done: try again", len(told), required
+            )
 
     def _check_time(self, deadline: float) -> None:
         if trio.current_time() >= deadline:
-            raise ReadTimeout(
-                "read repair reached too few regions in time, or the key kept changing; nothing was done: "
-                "try again (received 0, required 1)",
-                received=0, required=1,
-            )  # fmt: skip
+            raise ReadTimeout.counted(
+                "read repair reached too few regions in time, or the key kept changing; nothing was done: try again"
+            )
 
     def _whole(self, key: bytes) -> list[bytes]:
         """All that this store has of a key. Raises TooLargeError when that is more than may travel at once."""
@@ -571,11 +567,9 @@ class GlobalQuorum:
         replies = await call_peers(request, quorum, min(deadline, trio.current_time() + self._patience))
         if not quorum.is_met(replies):
             received = len(replies.answers) + 1
-            raise ReadTimeout(
-                "too few replicas of this region acknowledged the key's state in time "
-                f"(received {received}, required {received + 1})",
-                received=received, required=received + 1,
-            )  # fmt: skip
+            raise ReadTimeout.counted(
+                "too few replicas of this region acknowledged the key's state in time", received, received + 1
+            )
         return [reply.states for reply in replies.answers.values()]
 
     async def _await_reply(self, reply: StatesReply, seconds: float) -> None:

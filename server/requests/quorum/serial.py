@@ -409,8 +409,6 @@ class Serial:
 
 
 def _too_late(required: int) -> ReadTimeout:
-    return ReadTimeout(
-        "others were writing the key, or too few regions answered in time; nothing was done: try again "
-        f"(received 0, required {required})",
-        received=0, required=required,
-    )  # fmt: skip
+    return ReadTimeout.counted(
+        "others were writing the key, or too few regions answered in time; nothing was done: try again", 0, required
+    )

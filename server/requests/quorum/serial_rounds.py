@@ -160,11 +160,12 @@ class Rounds:
         told = await self._ask(asked, deadline)
         if len(told) < (required := self.required(key)):
             missing = ", ".join(sorted({self._own_region, *self._voters(key)} - told.keys()))
-            raise WriteTimeout(
+            raise WriteTimeout.counted(
                 f"written in this region, but not accepted by {missing} in time, or others have written since: whether "
-                f"it counts is unknown: read the key at SERIAL (received {len(told)}, required {required})",
-                received=len(told), required=required,
-            )  # fmt: skip
+                "it counts is unknown: read the key at SERIAL",
+                len(told),
+                required,
+            )
         if self._own_region not in told and self._local.has_leader(key):
             # Other regions were faster. The write counts without this one, but its client reads here next.
             with suppress(EverwriteError):

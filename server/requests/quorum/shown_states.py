@@ -58,8 +58,9 @@ class ShownStates:
             if level is Level.ONE:
                 return
             received = error.received if isinstance(error, ReadTimeout) else error.alive
-            raise WriteTimeout(
+            raise WriteTimeout.counted(
                 "written in the home region of the key, but too few local replicas acknowledged it in time: others may "
-                f"read the old value here until it has replicated (received {received}, required {error.required})",
-                received=received, required=error.required,
-            ) from None  # fmt: skip
+                "read the old value here until it has replicated",
+                received,
+                error.required,
+            ) from None

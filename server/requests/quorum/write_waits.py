@@ -37,7 +37,7 @@ async def await_writes(
         if (missing := missing_positions(store, positions)) and lack_of(positions_in(store.question([key])), missing)
     }:
         if (now := trio.current_time()) >= deadline:
-            raise ReadTimeout("the write has not replicated here yet (received 0, required 1)", received=0, required=1)
+            raise ReadTimeout.counted("the write has not replicated here yet")
         with trio.move_on_at(min(deadline, now + POLL_SECONDS)):
             if stalled:
                 await trio.sleep_forever()

@@ -255,17 +255,18 @@ def required_regions(regions: Mapping[str, Sequence[str]], tunnelled: Callable[[
     if alive < required:
         behind_kafka = [name for name in missing if tunnelled(name)]
         if len(regions) + 1 - len(behind_kafka) < required:
-            raise Unavailable(
+            raise Unavailable.counted(
                 "GLOBAL_QUORUM and SERIAL need direct links to a majority of the regions, but this node reaches "
-                f"{', '.join(behind_kafka)} through Kafka; nothing was done: ask for the level LOCAL_QUORUM "
-                f"(required {required}, alive {alive})",
-                required=required, alive=alive,
-            )  # fmt: skip
-        raise Unavailable(
+                f"{', '.join(behind_kafka)} through Kafka; nothing was done: ask for the level LOCAL_QUORUM",
+                required,
+                alive,
+            )
+        raise Unavailable.counted(
             f"too few regions can be reached, {', '.join(missing)} can't; nothing was done: try again, or ask for "
-            f"the level LOCAL_QUORUM (required {required}, alive {alive})",
-            required=required, alive=alive,
-        )  # fmt: skip
+            "the level LOCAL_QUORUM",
+            required,
+            alive,
+        )
     return required
 
 

@@ -301,19 +301,13 @@ def seconds_until(deadline: float) -> float:
 
 def not_done(reason: str) -> Unavailable:
     """The error for a request that had no effect."""
-    return Unavailable(f"{reason}; nothing was done: try again (required 1, alive 0)", required=1, alive=0)
+    return Unavailable.counted(f"{reason}; nothing was done: try again")
 
 
 def no_answer(*, writes: bool) -> ReadTimeout | WriteTimeout:
     """The error for a request that a node received and did not answer."""
     if writes:
-        return WriteTimeout(
-            "the node that serves the key was sent this write and gave no answer: whether it was done is "
-            "unknown (received 0, required 1)",
-            received=0, required=1,
-        )  # fmt: skip
-    return ReadTimeout(
-        "the node that serves the key didn't do so in time; nothing was done: try again "
-        "(received 0, required 1)",
-        received=0, required=1,
-    )  # fmt: skip
+        return WriteTimeout.counted(
+            "the node that serves the key was sent this write and gave no answer: whether it was done is unknown"
+        )
+    return ReadTimeout.counted("the node that serves the key didn't do so in time; nothing was done: try again")

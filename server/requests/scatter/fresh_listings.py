@@ -160,9 +160,7 @@ class FreshListings:
             # A node that has failed may serve its partitions by now.
             shares = shares_of(left, without=failed) or shares_of(left)
             if shares is None or trio.current_time() > deadline:
-                raise Unavailable(
-                    "the replicas of some keys are unreachable (required 1, alive 0)", required=1, alive=0
-                )
+                raise Unavailable.counted("the replicas of some keys are unreachable")
             async with trio.open_nursery() as nursery:
                 for node, share in shares.items():
                     nursery.start_soon(take, node, share)

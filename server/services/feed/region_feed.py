@@ -195,7 +195,7 @@ class RegionFeed:
             if isinstance(failure, Expired):
                 raise CursorExpiredError(failure.message)
         reason = next(iter(failures.values()), "some partitions have no replica that can be reached")
-        raise Unavailable(f"the change feed cannot be read here: {reason} (required 1, alive 0)", required=1, alive=0)
+        raise Unavailable.counted(f"the change feed cannot be read here: {reason}")
 
     async def _read_all(self, requests: dict[str, Read], failures: dict[str, Expired | str]) -> list[ShardPage]:
         replies = await call_peers(lambda node, _seconds: self._read(node, requests[node]), everybody(requests))

@@ -246,7 +246,7 @@ class Inspector:
         answer = await self._send(routes[node], _Query(cancel=name), CANCEL_SECONDS)
         if isinstance(answer, Outcome):
             text = f"{node} has not confirmed the cancellation ({answer.refused}): see `everwrite operations`"
-            raise WriteTimeout(f"{text} (received 0, required 1)", received=0, required=1)
+            raise WriteTimeout.counted(text)
         is_refused, error = msgspec.msgpack.decode(answer, type=tuple[bool, str])
         if error:
             raise ConfigError(error) if is_refused else Unavailable(error, required=1, alive=0)

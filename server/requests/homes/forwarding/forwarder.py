@@ -226,10 +226,7 @@ class HomeForwarder:
             why = f"the drain to {home} is ending"
         else:
             why = self._lags.get(home, f"{home} cannot be reached, or cannot write")
-        return Recovering(
-            f"the home region of the key is not available: {why}; nothing was done: try again (required 1, alive 0)",
-            required=1, alive=0,
-        )  # fmt: skip
+        return Recovering.counted(f"the home region of the key is not available: {why}; nothing was done: try again")
 
     def _obstacle(self, keys: list[bytes]) -> tuple[bytes, bool]:
         home, rows = self._homes.home_of_all(keys) or self._table.order_home_of(keys) or "", self._table.homes_of(keys)
