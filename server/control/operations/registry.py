@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 from contextlib import suppress
 
-import trio
 from msgspec.structs import replace
 
 from everwrite.errors import ConfigError, StorageError
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.control.operations.runner import LongOperation, Runner
 
 __all__ = ["Operations", "merged"]
@@ -20,9 +20,7 @@ class Operations:
 
     async def run(self) -> None:
         """Run all of them, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            for runner in self.runners:
-                nursery.start_soon(runner.run)
+        await map_concurrently(lambda runner: runner.run(), self.runners)
 
     def listed(self) -> list[LongOperation]:
         """The unfinished operations that this node knows."""

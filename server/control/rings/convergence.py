@@ -24,6 +24,7 @@ from everwrite.crdt.clock import covers, merge
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.common.placement.residency import excluded, stored_nowhere
 from everwrite.server.common.placement.ring import Ring, quorum_of
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.replication.protocol.wire.request_kinds import PROVE
 from everwrite.server.replication.replicator.background_pace import SLOWDOWN_MAX
@@ -179,9 +180,7 @@ class Convergence:
             else:
                 parts.append(msgspec.msgpack.decode(outcome.data, type=_Part))
 
-        async with trio.open_nursery() as nursery:
-            for node in nodes:
-                nursery.start_soon(ask, node)
+        await map_concurrently(ask, nodes)
         failures.sort()
         rings = self._rings()
         failures += [f"the ring of region {name} isn't known" for name in sorted({self._region, *names} - rings.keys())]

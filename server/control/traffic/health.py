@@ -9,6 +9,7 @@ import trio
 from everwrite.server.common.dns.zone import Zone
 from everwrite.server.common.placement.steering import RAMP_SECONDS, RegionStates, States, is_drained, most_say, ramp
 from everwrite.server.common.util.http_client import Node, TlsError
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.control.region_health.endpoints import RoundTrips
 from everwrite.server.control.traffic.polling import ANSWER_SECONDS, ask
 
@@ -48,9 +49,7 @@ class Hearing:
 
     async def run(self, pause: Callable[[float], Awaitable[None]] = trio.sleep) -> None:
         """Ask until cancelled. `pause` waits between two questions to a source, given the usual seconds."""
-        async with trio.open_nursery() as nursery:
-            for number, source in enumerate(self._sources):
-                nursery.start_soon(self._follow, number, source, pause)
+        await map_concurrently(lambda each: self._follow(*each, pause), enumerate(self._sources))
 
     async def _follow(self, number: int, source: Source, pause: Callable[[float], Awaitable[None]]) -> None:
         while True:
@@ -59,9 +58,7 @@ class Hearing:
 
     async def poll(self) -> None:
         """Ask every source once, now."""
-        async with trio.open_nursery() as nursery:
-            for number, source in enumerate(self._sources):
-                nursery.start_soon(self._ask, number, source)
+        await map_concurrently(lambda each: self._ask(*each), enumerate(self._sources))
 
     async def _ask(self, number: int, source: Source) -> None:
         asked = trio.current_time()

@@ -5,6 +5,7 @@ from typing import Any, Final
 import trio
 
 from everwrite.server.common.util.http_client import Node, get_json
+from everwrite.server.common.util.spawning import map_concurrently
 
 __all__ = ["ANSWER_SECONDS", "WEIGHTS", "ask"]
 
@@ -22,27 +23,25 @@ async def ask(place: Node, *paths: str) -> list[Any]:
     Raises OSError when the node doesn't answer, PermissionError when it refuses the login or the request, and
     ValueError when a response isn't JSON.
     """
-    documents: dict[str, Any] = {}
     seconds = ANSWER_SECONDS
     if place in _refusing:
         seconds = REFUSED_SECONDS
         await trio.sleep(REFUSED_SECONDS)
 
-    async def fetch(path: str) -> None:
+    async def fetch(path: str) -> Any:
         # The connection and the request may each take `seconds`.
-        status, documents[path] = await get_json(place, path, 2 * seconds, idle_seconds=seconds)
+        status, document = await get_json(place, path, 2 * seconds, idle_seconds=seconds)
         if status == 401:
             _refusing.add(place)
             raise PermissionError("the user or password is missing or wrong")
         if status == 403:
             raise PermissionError("permission denied: the user needs the right +info")
+        return document
 
     try:
         # Concurrently, so that a slow node's delays don't add up.
-        async with trio.open_nursery() as nursery:
-            for path in paths:
-                nursery.start_soon(fetch, path)
+        documents = await map_concurrently(fetch, paths)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
     _refusing.discard(place)
-    return [documents[path] for path in paths]
+    return documents

@@ -8,6 +8,7 @@ import trio
 
 from everwrite.server.common.dns.zone import Zone
 from everwrite.server.common.util.http_client import Node
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.control.traffic.polling import WEIGHTS, ask
 
 __all__ = ["ToldWeights", "Weights", "newest", "told_weights", "weights_in"]
@@ -34,9 +35,7 @@ class Weights:
 
     async def run(self) -> None:
         """Ask the nodes until cancelled."""
-        async with trio.open_nursery() as nursery:
-            for node in self._nodes:
-                nursery.start_soon(self._follow, node)
+        await map_concurrently(self._follow, self._nodes)
 
     async def _follow(self, node: Node) -> None:
         while True:

@@ -20,7 +20,7 @@ from everwrite.server.commands.handlers.command_table import has_flag, is_write,
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.fair_shares import host_of
-from everwrite.server.common.util.spawning import spawn
+from everwrite.server.common.util.spawning import map_concurrently, spawn
 from everwrite.server.replication.protocol.wire.request_kinds import ELSEWHERE, HOME, HOME_PIPELINE, SESSION
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
@@ -260,14 +260,8 @@ class Intake:
             return Answer(refusal, {})
         if (split := self._split(command)) is None or len(split.parts) == 1:
             return await self._route_part(command, deadline)
-        answers = [Answer(b"", {})] * len(split.parts)
-
-        async def route(index: int, words: list[bytes]) -> None:
-            answers[index] = await self._route_part(replace(command, words=words), deadline)
-
-        async with trio.open_nursery() as nursery:
-            for part in enumerate(split.parts):
-                nursery.start_soon(route, *part)
+        parts = [replace(command, words=words) for words in split.parts]
+        answers = await map_concurrently(lambda part: self._route_part(part, deadline), parts)
         return Answer(
             split.combine([answer.reply for answer in answers]),
             merge(*(answer.positions for answer in answers)),

@@ -16,6 +16,7 @@ from everwrite.errors import Unavailable
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.common.util.cadence import beat_after, next_poll
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.protocol.wire.request_kinds import MOVE_HOME
 from everwrite.server.requests.connections.connection import get_monotonic_ns
 from everwrite.server.requests.homes.home_table import ARRIVING, HomeTable, Stage
@@ -289,9 +290,7 @@ class Homes:
             except Unavailable as error:
                 errors[region] = error
 
-        async with trio.open_nursery() as nursery:
-            for region in sorted(regions):
-                nursery.start_soon(tell, region)
+        await map_concurrently(tell, sorted(regions))
         if errors and not force:
             raise refused(f"all nodes must acknowledge the move, but {errors[min(errors)]}")
         return merge({}, *applied)

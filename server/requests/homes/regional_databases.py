@@ -37,6 +37,7 @@ from everwrite.server.common.placement.residency import Rule
 from everwrite.server.common.settings.global_settings import Settings, changed, failover_in, regional_in
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import PrefixChange, instance_rows, key_map_of, prefix_changes
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.protocol.identity.expulsions import expelled_stores
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes, stable_positions
 from everwrite.server.replication.protocol.wire.request_kinds import DATABASE_SCOPE
@@ -375,18 +376,14 @@ class RegionalDatabases:
         request = Request(
             self._remote.ask, DATABASE_SCOPE, msgspec.msgpack.encode(survey), _FINDINGS.decode, SURVEY_SECONDS
         )
-        found: dict[str, Findings] = {}
+        regions = {**self._regions(), self._region: [self._node]}
 
-        async def ask(region: str, nodes: Sequence[str]) -> None:
-            first = (await call_peers(request, InTurn(lambda: nodes))).first
-            found[region] = Findings(silent=[region]) if first is None else first
+        async def ask(region: str) -> Findings:
+            first = (await call_peers(request, InTurn(lambda: regions[region]))).first
             answered(region)
+            return Findings(silent=[region]) if first is None else first
 
-        async with trio.open_nursery() as nursery:
-            for region, nodes in {**self._regions(), self._region: [self._node]}.items():
-                if only is None or region in only:
-                    nursery.start_soon(ask, region, nodes)
-        return _combined([findings for _, findings in sorted(found.items())])
+        return _combined(await map_concurrently(ask, sorted(each for each in regions if only is None or each in only)))
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         survey, seconds = msgspec.msgpack.decode(payload, type=_Survey), seconds * RELAYED_PART

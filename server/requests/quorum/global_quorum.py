@@ -50,6 +50,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.commands.handlers.internal.windowed import newest_register
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.protocol.wire.request_kinds import HOLD, REGION
 from everwrite.server.requests.quorum.read_tracker import TRACKED_SECONDS, ReadTracker
 from everwrite.server.requests.quorum.repair_waits import once_repaired
@@ -606,9 +607,7 @@ async def _each[T](keys: Sequence[bytes], action: Callable[[bytes], Awaitable[T]
         except EverwriteError as error:
             errors.append(error)
 
-    async with trio.open_nursery() as nursery:
-        for key in dict.fromkeys(keys):
-            nursery.start_soon(run, key)
+    await map_concurrently(run, dict.fromkeys(keys))
     if errors:
         raise errors[0]
     return done

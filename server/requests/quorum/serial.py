@@ -22,7 +22,7 @@ from everwrite.errors import EverwriteError, ReadTimeout, StorageError, Unavaila
 from everwrite.server.commands.handlers.command_table import has_flag, is_write
 from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.commands.resp.resp import Error, encode
-from everwrite.server.common.util.spawning import spawn
+from everwrite.server.common.util.spawning import map_concurrently, spawn
 from everwrite.server.replication.protocol.causes import awaits_repair
 from everwrite.server.replication.protocol.wire.request_kinds import ACCEPTOR, OPERATE, SERIAL
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
@@ -233,19 +233,14 @@ class Serial:
         return operation.result
 
     async def _operate_for_others(self, asked: _Operations, deadline: float) -> list[_Ended]:
-        ended: dict[int, _Ended] = {}
-
-        async def operate(number: int, words: list[bytes], protocol: int, until: int) -> None:
+        async def operate(words: list[bytes], protocol: int, until: int) -> _Ended:
             seconds = min(deadline - trio.current_time(), ((until >> 16) - self._store.now_ms()) / 1000)
             try:
-                ended[number] = _Ended(await self.operate(words, seconds, protocol, until=until, roams=False))
+                return _Ended(await self.operate(words, seconds, protocol, until=until, roams=False))
             except EverwriteError as error:
-                ended[number] = _Ended.of(error)
+                return _Ended.of(error)
 
-        async with trio.open_nursery() as nursery:
-            for number, (words, protocol, until) in enumerate(asked.commands):
-                nursery.start_soon(operate, number, words, protocol, until)
-        return [ended[number] for number in range(len(ended))]
+        return await map_concurrently(lambda command: operate(*command), asked.commands)
 
     # -- what waits for a key ---------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from everwrite.crdt.clock import merge
 from everwrite.errors import ProtocolError, Unavailable
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.leadership.replica_sets import decode_mask
 from everwrite.server.replication.protocol.wire.messages import Mask, Vector
 from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
@@ -161,9 +162,7 @@ class FreshListings:
             shares = shares_of(left, without=failed) or shares_of(left)
             if shares is None or trio.current_time() > deadline:
                 raise Unavailable.counted("the replicas of some keys are unreachable")
-            async with trio.open_nursery() as nursery:
-                for node, share in shares.items():
-                    nursery.start_soon(take, node, share)
+            await map_concurrently(lambda share: take(*share), shares.items())
         return replies
 
     async def gather(

@@ -18,6 +18,7 @@ from everwrite.crdt.tokens import lack_of, positions_in
 from everwrite.errors import Behind
 from everwrite.replica.repair.read_repair import seen_by_writers, write_after
 from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.protocol.identity.expulsions import is_over
 from everwrite.server.requests.sessions.fetches import Fetches
 
@@ -72,9 +73,7 @@ class Sessions:
 
     async def _fetch(self, positions: Mapping[int, int], keys: Sequence[bytes], done: Callable[[], None]) -> None:
         await trio.sleep(FETCH_AFTER_SECONDS)
-        async with trio.open_nursery() as nursery:
-            for group in self.groups_of(keys):
-                nursery.start_soon(self.fetches.fetch, group, positions)
+        await map_concurrently(lambda group: self.fetches.fetch(group, positions), self.groups_of(keys))
         done()
 
     def groups_of(self, keys: Sequence[bytes]) -> list[list[bytes]]:

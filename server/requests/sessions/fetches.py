@@ -17,7 +17,7 @@ import trio
 
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import EverwriteError, Unavailable
-from everwrite.server.common.util.spawning import spawn
+from everwrite.server.common.util.spawning import map_concurrently, spawn
 from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.requests.quorum.repair_waits import read_repaired
 from everwrite.server.requests.rpc.region_calls import StatesReply
@@ -206,15 +206,11 @@ class Fetches:
     async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]:
         """Whether each other region has a write of a key; None: it can't be reached."""
         payload = msgspec.msgpack.encode(_Asked([key], dict(positions), b""))
-        found: dict[str, bool | None] = {}
 
-        async def look(region: str, nodes: Sequence[str]) -> None:
+        async def look(region: str, nodes: Sequence[str]) -> tuple[str, bool | None]:
             request = Request(self._remote.ask, FETCH, payload, bytes, HELD_SECONDS)
             replies = await call_peers(request, InTurn(lambda: nodes))
             refused = any(failure.refused for failure in replies.failures.values())
-            found[region] = bool(replies.answers) if replies.answers or refused else None
+            return region, bool(replies.answers) if replies.answers or refused else None
 
-        async with trio.open_nursery() as nursery:
-            for region, nodes in self.regions_of([key]).items():
-                nursery.start_soon(look, region, nodes)
-        return dict(sorted(found.items()))
+        return dict(sorted(await map_concurrently(lambda each: look(*each), self.regions_of([key]).items())))

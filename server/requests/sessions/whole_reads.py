@@ -17,6 +17,7 @@ import trio
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of, positions_in
 from everwrite.errors import EverwriteError
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.protocol.stable_positions import missing_positions
 from everwrite.server.requests.sessions.causal_sessions import FETCH_AFTER_SECONDS
 
@@ -205,9 +206,7 @@ class WholeReads:
                 # The log goes first: each fetch puts more keys ahead of it, so fetches alone would never end.
                 nursery.start_soon(await_log)
                 await trio.sleep(FETCH_AFTER_SECONDS)
-                async with trio.open_nursery() as fetches:
-                    for group in groups:
-                        fetches.start_soon(fetch, group)
+                await map_concurrently(fetch, groups)
                 nursery.cancel_scope.cancel()
         if logged or not fetched:
             return {} if logged else None

@@ -24,6 +24,7 @@ from everwrite.server.commands.handlers.internal.erasures import POSTED
 from everwrite.server.common.placement.ring import Ring, partitions_in
 from everwrite.server.common.settings.coverage import Coverage
 from everwrite.server.common.util.refusal_texts import RefusalText
+from everwrite.server.common.util.spawning import map_concurrently
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.replication.protocol.wire.request_kinds import BACKUP, POSITIONS
 from everwrite.server.requests.rpc import rpc
@@ -202,9 +203,7 @@ class BackupSource:
                 missing.remove(region)
 
         with trio.move_on_after(CATCH_UP_SECONDS):
-            async with trio.open_nursery() as nursery:
-                for region in regions:
-                    nursery.start_soon(catch_up, region)
+            await map_concurrently(catch_up, regions)
         if self._config.region in missing:
             raise BackupError("it may lack acknowledged writes: it is catching up, or reaches too few of its region")
         coverage = replace(self._coverage(), lagging=tuple(sorted(missing)))
