@@ -56,7 +56,8 @@ class FirstSettings:
         is_new = is_empty and len({*origin_names(store).values()}) <= 1
         # The reasons to hold clients.
         self._dials = is_new and len(peers) > 0
-        self._joins = joins and is_empty and self._is_alone()
+        # Whether the node is empty, belongs to an added region and is still waiting for its cluster.
+        self.joins = joins and is_empty and self._is_alone()
         self._scoped = False
         self._sources: set[tuple[str, str]] = set()
         self._changed = trio.Event()
@@ -64,11 +65,6 @@ class FirstSettings:
         peers.connection_watchers.append(self._review)
         configuration.followers.append(self._follow)
         self._follow(configuration.document.settings)
-
-    @property
-    def joins(self) -> bool:
-        """Whether the node is empty, belongs to an added region and is still waiting for its cluster."""
-        return self._joins
 
     def peer_greeted(self, hello: Hello) -> None:
         """Take a hello."""
@@ -80,13 +76,13 @@ class FirstSettings:
                 "hidden now, or merge into the keeper's keys [event=scopes_missed]"
             )
         self._scoped |= hello.scoped
-        if hello.scoped or self._joins:
+        if hello.scoped or self.joins:
             self._sources.add((hello.region, hello.node))
         self._review()
 
     def ready_reasons(self) -> list[str]:
         """Why the node is not ready."""
-        return [REASON] if self._joins or self._scoped else []
+        return [REASON] if self.joins or self._scoped else []
 
     async def refusal(self) -> str:
         """Wait a bounded time for the end of the pause. Returns its reason if it goes on, else an empty string."""
@@ -96,7 +92,7 @@ class FirstSettings:
 
     async def run(self) -> None:
         """End the pause when the settings are here, or when no peer has any that matter."""
-        if self._joins:
+        if self.joins:
             logger.info("%s, and holds its clients, because join_cluster is set [event=awaiting_settings]", REASON)
         with trio.move_on_after(CONTACT_SECONDS_MAX):
             await self._until(lambda: self._sources or not (self._dials and self._awaits_contact()))
@@ -119,13 +115,13 @@ class FirstSettings:
         if news.document is not None:
             self._configuration.learn(news.document)
         elif news.settled:
-            self._joins = False
+            self.joins = False
             self._review()
 
     def _follow(self, settings: Settings) -> None:
         self._peers.own_scoped = bool(regional_in(settings) or regional_prefixes(settings))
         if self._configuration.document.version:
-            self._dials = self._joins = self._scoped = False
+            self._dials = self.joins = self._scoped = False
         self._review()
 
     def _is_alone(self) -> bool:
@@ -136,7 +132,7 @@ class FirstSettings:
         return any(peer.origin is None and not peer.errors for peer in dialled)
 
     def _review(self) -> None:
-        if (holds := self._dials or self._joins or self._scoped) != self.holds:
+        if (holds := self._dials or self.joins or self._scoped) != self.holds:
             self.holds = holds
             self._pause(holds)
         self._changed.set()

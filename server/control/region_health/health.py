@@ -229,7 +229,8 @@ class Health:
         self.place = region, node
         self.multiplier = 1.0  # of all timeouts; see local_health.py
         self._looked = now
-        self._witness = ""
+        # The witness's region; empty if there is none.
+        self.witness = ""
         # By region and node, these in the order of their names.
         self._reports: dict[str, dict[str, _Heard]] = {}
         self._standings: dict[str, _Standing] = {region: _Standing(now, since=now)}
@@ -242,17 +243,12 @@ class Health:
         self._tally: dict[str, dict[str, Finding]] = {}
         self._tallied_at: float | None = None
 
-    @property
-    def witness(self) -> str:
-        """The witness's region; empty if there is none."""
-        return self._witness
-
     def set_witness(self, region: str) -> None:
         """Name the witness, from the next `look` on; empty if there is none."""
-        if region != self._witness:
-            self._standings.pop(self._witness, None)
-            self._reports.pop(self._witness, None)
-            self._witness, self._tallied_at = region, None
+        if region != self.witness:
+            self._standings.pop(self.witness, None)
+            self._reports.pop(self.witness, None)
+            self.witness, self._tallied_at = region, None
 
     def set_unlinked(self, nodes: Collection[tuple[str, str]]) -> None:
         """Name the nodes to which this one needs no link. It cannot ask them, so their silence prolongs no fault."""
@@ -316,7 +312,7 @@ class Health:
             for region, found in self.sees(now).items()
             if found is Finding.DOWN
             and self._standings[region].state is not State.UNHEALTHY
-            and region not in (*self._failed, self._witness)
+            and region not in (*self._failed, self.witness)
             and self._finding(now, region) is None
         ]
 
@@ -372,7 +368,7 @@ class Health:
         """
         self._notice_pause(now)
         self._failed = failed or {}
-        wanted, changes = {*regions, self._witness} - {""}, list[Transition]()
+        wanted, changes = {*regions, self.witness} - {""}, list[Transition]()
         for region in sorted(self._standings.keys() - wanted):
             before = self._standings.pop(region).state
             self._reports.pop(region, None)
@@ -392,7 +388,7 @@ class Health:
         for region in (bootstrapping ^ self._bootstrapping) & wanted:
             self._standings[region].since = now
         self._bootstrapping = bootstrapping
-        return [change for change in changes if change.region != self._witness]
+        return [change for change in changes if change.region != self.witness]
 
     def _all_bootstrap(self, now: float, region: str) -> bool:
         flags = [report.bootstrapping for report in self.fresh(now, region) if report.stores]
@@ -404,12 +400,12 @@ class Health:
 
     def regions(self) -> list[str]:
         """Those that are known by name."""
-        return sorted(self._standings.keys() - {self._witness})
+        return sorted(self._standings.keys() - {self.witness})
 
     def states(self) -> dict[str, State]:
         """How each region counts of which anything is known."""
         states = {region: standing.state for region, standing in self._standings.items() if standing.known}
-        states.pop(self._witness, None)
+        states.pop(self.witness, None)
         if self._held_until is not None and states.get(self.place[0]) is not State.UNHEALTHY:
             states[self.place[0]] = State.RECOVERING
         for region in self._bootstrapping:
@@ -480,7 +476,7 @@ class Health:
         def order(region: str) -> tuple[bool, bool, str]:
             return states.get(region) is State.UNHEALTHY, opinions.get(region) is Finding.DOWN, region
 
-        others = sorted(self._standings.keys() - {of, self._witness}, key=order)
+        others = sorted(self._standings.keys() - {of, self.witness}, key=order)
         places = [(region, each.node) for region in [*others, of] for each in self.fresh(now, region) if each.stores]
         return places.index(self.place) if self.place in places else len(places)
 

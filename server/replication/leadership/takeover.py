@@ -64,8 +64,8 @@ class Takeover:
         # Answers to earlier rounds predate the newest tenure, and are ignored.
         self._first_round = 0
         # The reports since the newest tenure began, by node.
-        self._reports: dict[str, PositionReport] = {}
-        # For each election, its partitions and the reports since it. The last entry has `_reports`.
+        self.reports: dict[str, PositionReport] = {}
+        # For each election, its partitions and the reports since it. The last entry has `reports`.
         self._elections: list[tuple[int, dict[str, PositionReport]]] = []
         # The partitions that have passed the first step of `catch_up`, and this node's positions when the last one did.
         self._applied = 0
@@ -79,9 +79,9 @@ class Takeover:
         self.unconfirmed |= partitions
         self.behind |= partitions
         self._first_round = next_round
-        self._reports = {}
+        self.reports = {}
         earlier = [(mask & ~partitions, reports) for mask, reports in self.reports_by_election()]
-        self._elections = [*earlier, (partitions, self._reports)]
+        self._elections = [*earlier, (partitions, self.reports)]
         self._applied = 0
 
     def keep(self, partitions: int) -> None:
@@ -93,7 +93,7 @@ class Takeover:
         """Record the positions with which `node` has answered round `number`."""
         if number < self._first_round:
             return
-        before = self._reports.get(node)
+        before = self.reports.get(node)
         # Keep the first `known` as the target of catching up: one that moved with each answer might never be reached.
         # It moves only when the replica has bootstrapped more partitions, and before the seal, whose cut may include
         # writes that the old leader has delivered since the first answer.
@@ -101,11 +101,6 @@ class Takeover:
             report.known = before.known
         for _, reports in self._elections:
             reports[node] = report
-
-    @property
-    def reports(self) -> Mapping[str, PositionReport]:
-        """The reports since the last tenure began, by node."""
-        return self._reports
 
     def reports_by_election(self) -> list[tuple[int, dict[str, PositionReport]]]:
         """The partitions `behind`, grouped by election, each group with the reports since its own tenure began.
@@ -117,8 +112,8 @@ class Takeover:
 
     def confirm(self, sets: ReplicaSets, sealed: int = -1) -> None:
         """Confirm those of the partitions `sealed` for which a majority has reported, so that they serve."""
-        reported = majority(sets.writes, dict.fromkeys(self._reports, sets.all), self.unconfirmed & sealed)
-        self.unconfirmed &= ~majority(sets.reads, {node: each.able for node, each in self._reports.items()}, reported)
+        reported = majority(sets.writes, dict.fromkeys(self.reports, sets.all), self.unconfirmed & sealed)
+        self.unconfirmed &= ~majority(sets.reads, {node: each.able for node, each in self.reports.items()}, reported)
 
     def catch_up(self, sets: ReplicaSets, applied: Vector, known: Callable[[], Vector], lacking: int = 0) -> None:
         """Remove from `behind` the partitions that are caught up, except those in `lacking`.
@@ -127,7 +122,7 @@ class Takeover:
         durably holds what this node knew at that moment, which `known()` returns. Without the second step, the leader
         could show a write that only a minority has.
         """
-        reports = self._reports.items()
+        reports = self.reports.items()
         covered = {node: each.able for node, each in reports if each.known is not None and covers(applied, each.known)}
         found = majority(sets.reads, covered, self.behind & ~self.unconfirmed & ~lacking)
         if found & ~self._applied:
@@ -138,5 +133,5 @@ class Takeover:
 
     def is_replicated(self, sets: ReplicaSets, context: Vector) -> bool:
         """Whether the reports show that a majority durably holds the updates in `context`."""
-        holding = {node: sets.all for node, each in self._reports.items() if covers(each.durable, context)}
+        holding = {node: sets.all for node, each in self.reports.items() if covers(each.durable, context)}
         return majority(sets.writes, holding, self.behind) == self.behind

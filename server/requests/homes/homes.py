@@ -147,10 +147,6 @@ class Homes:
         finally:
             self._waiting -= 1
 
-    def is_drained(self) -> bool:
-        """Whether this region forwards all writes, including those of keys that it has written itself."""
-        return self.table.drain_of(self.region) is not None
-
     def is_home(self, key: bytes) -> bool:
         """Whether this region is the home of a key's bucket or database, so that no other one writes it."""
         homes = self.table.moves(filter(key.startswith, self.table.numbers))

@@ -44,7 +44,8 @@ class Mirror:
         self._source, self._target, self._index, self._report = source, target, index, report
         self._copy = target.scanner(report)
         self._translator = Translator(target, index, report)
-        self._position, self._feed = MirrorPosition(), MirrorFeed(source.connection)
+        # The checkpoint that the next transaction saves. A retry replaces the object.
+        self.position, self._feed = MirrorPosition(), MirrorFeed(source.connection)
         self._sweep: Iterator[tuple[int, list[bytes]]] | None = None
         self._saved_at, self._read_at_ms = 0.0, 0
         self.scope = EVERYTHING
@@ -74,30 +75,25 @@ class Mirror:
                 )
             begin()
             if found := self._target.load():
-                self._position.libraries, self._position.indexes = found.libraries, found.indexes
+                self.position.libraries, self.position.indexes = found.libraries, found.indexes
             self._report.begin("flushing")
             # An interrupted flush must leave nothing to resume from.
             self._target.commit({}, None)
             for each in self._copy.servers():
                 each.delete_keys()
         self._load()
-        self._report.resumed = bool(self._position.cursor)
+        self._report.resumed = bool(self.position.cursor)
         if self._report.resumed:
             self.await_source()
         begin()
 
-    @property
-    def position(self) -> MirrorPosition:
-        """The checkpoint that the next transaction saves. A retry replaces the object."""
-        return self._position
-
     def lag(self) -> tuple[None, float] | None:
         """The age of the newest state of the source that the target has had whole."""
-        return (None, max(time.time() - self._position.as_of_ms / 1000, 0)) if self._position.as_of_ms else None
+        return (None, max(time.time() - self.position.as_of_ms / 1000, 0)) if self.position.as_of_ms else None
 
     def await_source(self) -> None:
         """Wait for writes that are still replicating. Raises ConfigError unless the source has the target's data."""
-        connection, position = self._source.connection, self._position
+        connection, position = self._source.connection, self.position
         self.scope = Scope(coverage=(coverage := await_coverage(connection, self._report, is_export=True)))
         stores, region = known_stores(connection), connection.info(b"replication").get("region", "")
         if coverage is None or not stores:
@@ -123,11 +119,11 @@ class Mirror:
                 break
             except ConnectionLostError as error:
                 self._target.connection.failure = str(error)
-        return self._position.consistent and not self._feed.stale
+        return self.position.consistent and not self._feed.stale
 
     def write_aside(self, commands: Mapping[bytes, list[Command]]) -> None:
         """Run commands for keys that the feed does not have, in one transaction. Raises ConnectionLostError."""
-        for key, words, reply in self._target.commit(commands, self._position):
+        for key, words, reply in self._target.commit(commands, self.position):
             if reason := failure_of(words, reply):
                 self._report.skip(entry_of(key), reason)
 
@@ -155,24 +151,24 @@ class Mirror:
         return ""
 
     def _load(self) -> None:
-        found, before = self._target.load(), self._position
+        found, before = self._target.load(), self.position
         if found is None and next(self._copy.key_batches(), None):
             raise ConfigError(
                 f"{self._target.connection.endpoint} is not empty, and has no checkpoint of an export: {_START_OVER}"
             )
-        self._position = found or MirrorPosition(
+        self.position = found or MirrorPosition(
             region=before.region,
             stores=before.stores,
             evicted=self._target.count_evictions(),
             libraries=before.libraries,
             indexes=before.indexes,
         )
-        self._feed = MirrorFeed(self._source.connection, self._position.cursor, self._position.stale)
+        self._feed = MirrorFeed(self._source.connection, self.position.cursor, self.position.stale)
         self._forget_target()
 
     def _forget_target(self) -> None:
         self._index.clear()
-        self._sweep, self._saved_at = self._copy.key_batches() if self._position.sweeps else None, 0.0
+        self._sweep, self._saved_at = self._copy.key_batches() if self.position.sweeps else None, 0.0
 
     def _collect(self, wait_ms: int) -> dict[bytes, list[Command]]:
         """Read up to a consistent state of the source, or as much as a transaction takes."""
@@ -190,7 +186,7 @@ class Mirror:
                 continue
             self._read_at_ms = int(time.time() * 1000)
             self._resolve_siblings()
-            position, unfinished = self._position, {*unfinished_keys(feed.cursor)}
+            position, unfinished = self.position, {*unfinished_keys(feed.cursor)}
             commands, stale, staged, self.has_rewound = self._translator.translate(
                 feed.events, position.staged, unfinished, trusts_target=not position.sweeps
             )
@@ -205,9 +201,9 @@ class Mirror:
     def _begin_snapshot(self) -> None:
         """The target keeps its keys meanwhile, since it may be needed just when the source is in trouble."""
         self.await_source()
-        if self._position.cursor:
+        if self.position.cursor:
             self._report.notify("the change feed cannot continue where it was; copying all keys again")
-        self._position.sweeps |= bool(self._position.cursor)
+        self.position.sweeps |= bool(self.position.cursor)
         self._report.keys = 0
         self._forget_target()
 
@@ -216,7 +212,7 @@ class Mirror:
         database, keys = next(batches, (0, []))
         if not keys:
             self._sweep = None
-        if database in self._position.moved:
+        if database in self.position.moved:
             return
         covered = [key for key in keys if database < DATABASES and self.scope.has(database, key)]
         if len(covered) < len(keys):
@@ -235,7 +231,7 @@ class Mirror:
                 event.op, event.type, event.value = "set" if isinstance(value, bytes) else "delete", "string", value
 
     def _commit(self, commands: dict[bytes, list[Command]]) -> None:
-        feed, position, report = self._feed, self._position, self._report
+        feed, position, report = self._feed, self.position, self._report
         was_consistent, position.consistent = position.consistent, feed.is_consistent and not self._sweep
         as_of_ms = position.as_of_ms
         if position.consistent:
@@ -253,7 +249,7 @@ class Mirror:
         feed.clear()
 
     def _save(self, commands: dict[bytes, list[Command]], as_of_ms: int = 0) -> None:
-        feed, position = self._feed, self._position
+        feed, position = self._feed, self.position
         position.cursor, position.stale, position.copying = feed.cursor, sorted(feed.stale), feed.in_snapshot
         position.skipped = max(position.skipped, self._report.skipped)
         # The cursor commits before the replies are read, so after a crash these keys have to be copied again.
