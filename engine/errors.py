@@ -4,7 +4,8 @@ Each message names what was wrong, where, and what to do about it.
 """
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Self
 
 __all__ = [
@@ -52,6 +53,7 @@ __all__ = [
     "first_of",
     "newer_format",
     "shown_key",
+    "translating",
 ]
 
 
@@ -373,3 +375,14 @@ def first_of(group: BaseExceptionGroup[EverwriteError]) -> EverwriteError:
     """The first error in a group, as nurseries raise them: for those who can tell only one."""
     inner = group.exceptions[0]
     return first_of(inner) if isinstance(inner, BaseExceptionGroup) else inner
+
+
+@contextmanager
+def translating(
+    caught: type[Exception] | tuple[type[Exception], ...], raised: Callable[[str], Exception], prefix: str = ""
+) -> Iterator[None]:
+    """Replace a `caught` error by `raised`, with the same message after `prefix`."""
+    try:
+        yield
+    except caught as error:
+        raise raised(f"{prefix}{error}") from None

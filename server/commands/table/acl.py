@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from everwrite.errors import translating
 from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.handlers.store_calls import StoreCall
@@ -13,10 +14,8 @@ _SECRET = f"{_ADMIN} skip_monitor skip_slowlog"
 
 
 def _put_user(call: StoreCall) -> object:
-    try:
+    with translating(ValueError, CommandError, "ERR EW.PUTUSER: "):
         current = call.host.access.put_user(*call.args[1:])
-    except ValueError as error:
-        raise CommandError(f"ERR EW.PUTUSER: {error}") from None
     return OK if current is None else current
 
 

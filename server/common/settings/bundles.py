@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, translating
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.cluster_file import Cluster, Member
@@ -163,10 +163,8 @@ def write_bundles(
 def _read_founders(path: Path) -> _Founders | None:
     if not os.path.lexists(path):
         return None
-    try:
+    with translating(msgspec.DecodeError, ConfigError, f"{path}: is damaged: "):
         return decode_versioned(read_file(path), _Founders, 1, path)
-    except msgspec.DecodeError as error:
-        raise ConfigError(f"{path}: is damaged: {error}") from None
 
 
 def _founders(cluster: Cluster, recorded: _Founders | None, path: Path) -> _Founders:

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from everwrite.errors import translating
 from everwrite.server.common.settings.config import suggestion
 from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN
 from everwrite.util.quantities import parse_size
@@ -28,10 +29,8 @@ class Resources(msgspec.Struct, frozen=True):
         if not 0.001 <= self.cpu < math.inf:
             raise ValueError("cpu: must be a number of cores above 0")
         for name, text in ("memory", self.memory), ("disk", self.disk):
-            try:
+            with translating(ValueError, ValueError, f"{name}: "):
                 size = parse_size(text)
-            except ValueError as error:
-                raise ValueError(f"{name}: {error}") from None
             if size < 256 << 20:
                 raise ValueError(f"{name}: must be at least 256MiB")
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, translating
 from everwrite.server.common.placement.plan import Change, changed_nodes, retarget
 from everwrite.server.common.placement.ring import Ring, RingNode
 from everwrite.server.common.settings.global_settings import NO_ADDRESS, Settings, Value, changed, nested
@@ -85,12 +85,10 @@ def ordered(
                 f"nodes.{region}: there is no such region: there are {', '.join(sorted(rings))}; a new one is listed "
                 "once a node of it has connected"
             )
-        try:
+        with translating(ValueError, ConfigError, f"invalid change to the nodes of {region}: "):
             found = _written(found, rings[region], _checked(rings[region], _nodes(wished, region), before))
             # A list from before this order may be of the same ring, and is out of date all the same.
             found[f"rings.{region}.digest"] = f"{rings[region].digest().hex()}+"
-        except ValueError as error:
-            raise ConfigError(f"invalid change to the nodes of {region}: {error}") from None
     return found
 
 

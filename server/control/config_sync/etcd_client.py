@@ -14,7 +14,7 @@ import httpx2
 import msgspec
 import trio
 
-from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
+from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError, translating
 from everwrite.server.common.settings.file_changes import LOOK_SECONDS, Reloader
 from everwrite.server.common.settings.node_config import Etcd
 from everwrite.server.common.util.http_client import async_client, root_cause, tls_context
@@ -61,14 +61,12 @@ def check_etcd(config: Etcd) -> None:
 def _context(config: Etcd) -> ssl.SSLContext:
     """Raises ConfigError."""
     file = config.ca
-    try:
+    with translating((OSError, ValueError), ConfigError, f"{file}: can't be used for etcd: "):
         context = tls_context(file)
         if config.cert is not None:
             file = config.cert
             # The callback makes OpenSSL fail on an encrypted key instead of prompting on the terminal.
             context.load_cert_chain(config.cert, config.key, password=lambda: b"")
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"{file}: can't be used for etcd: {error}") from None
     return context
 
 
@@ -223,10 +221,8 @@ def _password(config: Etcd) -> str:
     path = config.password_file
     if path is None:
         return ""
-    try:
+    with translating((OSError, UnicodeDecodeError), ConfigError, f"{path}: the password for etcd can't be read: "):
         return path.read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: the password for etcd can't be read: {error}") from None
 
 
 def _decoded(content: bytes) -> Any:

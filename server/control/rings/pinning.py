@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import trio
 
 from everwrite.crdt.database_keys import ALL_REGIONS, SCOPE_PINS, database_pin
-from everwrite.errors import ConfigError, Unavailable
+from everwrite.errors import ConfigError, Unavailable, translating
 from everwrite.server.common.placement.barrier import participants
 from everwrite.server.common.settings.global_settings import Settings, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import instance_in
@@ -107,10 +107,10 @@ class Pinning(Runner):
                 raise ConfigError(
                     f"no scope was changed: the pinned database {SCOPE_PINS[min(used)]} has sealed keys; discard them"
                 )
-            try:
+            with translating(
+                ValueError, ConfigError, "no scope was changed: a pinned database needs a second pin, but "
+            ):
                 with_pins(rule, present | new)
-            except ValueError as error:
-                raise ConfigError(f"no scope was changed: a pinned database needs a second pin, but {error}") from None
             if not missing:
                 self._pins.order(new)
                 self._transport.local_write()

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from everwrite.api.database import Database
-from everwrite.errors import ProtocolError
+from everwrite.errors import ProtocolError, translating
 from everwrite.server.common.settings.global_config import WITNESS_NODE, Council, Document, Letter, Roll, voter
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.control.region_health.health import Health, HealthReport
@@ -58,7 +58,7 @@ class Witness:
 
     def answer(self, now: float, sender: tuple[str, str], kind: int, payload: bytes) -> bytes:
         """Serve a request of a region and node. Raises `ProtocolError`, or what writing to the disk raises."""
-        try:
+        with translating(msgspec.MsgspecError, ProtocolError, f"a request of kind {kind} is malformed: "):
             if kind == HEALTH:
                 return _encode(self._poll(now, sender, _decode_poll(payload)))
             if kind == HOME_BROADCAST:
@@ -67,8 +67,6 @@ class Witness:
                 self._outbox.clear()
                 self._council.receive(now, msgspec.msgpack.decode(payload, type=Letter))
                 return _encode(self._outbox)
-        except msgspec.MsgspecError as error:
-            raise ProtocolError(f"a request of kind {kind} is malformed: {error}") from None
         raise ProtocolError(f"a witness serves no requests of kind {kind}")
 
     def vote_on_leases(self, now: float, request: HomeLeaseRequest) -> HomeVote:

@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from everwrite.crdt.clock import merge
-from everwrite.errors import ProtocolError, Unavailable
+from everwrite.errors import ProtocolError, Unavailable, translating
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.spawning import map_concurrently
@@ -269,10 +269,8 @@ class FreshListings:
 
     async def serve(self, payload: bytes, seconds: float) -> bytes:
         """Answer a LISTING request. Raises `ProtocolError` for a malformed one, or `Unavailable`."""
-        try:
+        with translating(msgspec.DecodeError, ProtocolError, "malformed listing request: "):
             request = _REQUESTS.decode(payload)
-        except msgspec.DecodeError as error:
-            raise ProtocolError(f"malformed listing request: {error}") from None
         if isinstance(request, MissedRequest):
             return self._missed.serve(request)
         if isinstance(request, _Positions):

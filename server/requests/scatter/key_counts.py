@@ -13,7 +13,7 @@ import trio
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import DATABASES
-from everwrite.errors import ProtocolError, Unavailable
+from everwrite.errors import ProtocolError, Unavailable, translating
 from everwrite.server.commands.resp.decoding import decode
 from everwrite.server.replication.protocol.wire.messages import Vector
 from everwrite.server.replication.protocol.wire.request_kinds import KEY_COUNT, POSITIONS
@@ -82,10 +82,8 @@ class KeyCounts:
 
     async def serve(self, payload: bytes, seconds: float) -> bytes:
         """Answer a KEY_COUNT request. Raises `ProtocolError` for a malformed one, or `Unavailable`."""
-        try:
+        with translating(msgspec.DecodeError, ProtocolError, "malformed key count request: "):
             request = msgspec.msgpack.decode(payload, type=_Count)
-        except msgspec.DecodeError as error:
-            raise ProtocolError(f"malformed key count request: {error}") from None
         if self._is_settled(request.epoch) and not await self._listings.must_wait(request.database):
             await self._arrivals.reach(request.positions)
             text, flags = request_in(request.database, [b"DBSIZE"])

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from everwrite.errors import ProtocolError
+from everwrite.errors import ProtocolError, translating
 from everwrite.server.commands.resp.cursors import CursorTable
 from everwrite.server.replication.protocol.wire.request_kinds import CURSOR
 from everwrite.server.requests.rpc.rpc import Quorum, Request, Threshold, call_peers
@@ -63,10 +63,8 @@ class ScanCursors:
 
     def serve(self, payload: bytes) -> bytes:
         """Answer a CURSOR request with the scan, or nil. Raises `ProtocolError` for a malformed request."""
-        try:
+        with translating(msgspec.DecodeError, ProtocolError, "malformed cursor request: "):
             cursor = msgspec.msgpack.decode(payload, type=Annotated[int, msgspec.Meta(ge=0, lt=1 << CURSOR_BITS)])
-        except msgspec.DecodeError as error:
-            raise ProtocolError(f"malformed cursor request: {error}") from None
         return msgspec.msgpack.encode(self._find_here(cursor))
 
     def _find_here(self, cursor: int) -> Scan | None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.errors import EverwriteError
+from everwrite.errors import EverwriteError, translating
 from everwrite.server.commands.auth.audit import Audit
 from everwrite.server.commands.auth.directory import CERTIFICATE, NO_PASSWORD, Directory
 from everwrite.server.commands.auth.logins import Logins, TooManyLogins
@@ -113,16 +113,12 @@ class Access:
             return then()
 
         async def verify() -> object:
-            try:
+            with translating(TooManyLogins, CommandError, "ERR "):
                 return accept(await self.logins.verify(name, password, client.address, "toplevel"))
-            except TooManyLogins as error:
-                raise CommandError(f"ERR {error}") from None
 
         if self._frontend.scripts.busy:
-            try:
+            with translating(TooManyLogins, CommandError, "ERR "):
                 return accept(self.logins.verify_blocking(name, password, client.address))
-            except TooManyLogins as error:
-                raise CommandError(f"ERR {error}") from None
         self.directory.refresh_user(name)
         credential = self.logins.recall(name, password)
         return self.later(client, verify) if credential is None else accept(credential)

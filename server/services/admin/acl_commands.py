@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
+from everwrite.errors import translating
 from everwrite.server.commands.auth.directory import NAME, NO_PASSWORD, decode_user, encode_user
 from everwrite.server.commands.auth.passwords import digest_of
 from everwrite.server.commands.auth.rules import CATEGORIES, DEFAULT, OPEN_DEFAULT, RuleError, User, apply_rules
@@ -105,10 +106,8 @@ class AclCommands:
         async def edit(user: User | None, applied: list[bytes]) -> User:
             user = user or (OPEN_DEFAULT if name == DEFAULT else User(b""))
             user = replace(user, salt=user.salt or self._access.salt_for(name))
-            try:
+            with translating(RuleError, CommandError, "ERR "):
                 user = await trio.to_thread.run_sync(apply_rules, user, rules, applied, limiter=self._hashing)
-            except RuleError as error:
-                raise CommandError(f"ERR {error}") from None
             if name == DEFAULT and user.enabled and any(map(self._revokes_local_password, rules)):
                 raise CommandError("ERR 'default' has a password in the node's settings, which ACL rules cannot remove")
             return user

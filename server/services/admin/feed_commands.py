@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from everwrite.crdt.database_keys import DATABASES
-from everwrite.errors import AuthenticationError, CursorError, CursorExpiredError, Unavailable
+from everwrite.errors import AuthenticationError, CursorError, CursorExpiredError, Unavailable, translating
 from everwrite.feed.cursor import REMAINDERS_MAX, Key, Selection, snapshot_mode
 from everwrite.feed.events import as_document, pack
 from everwrite.server.commands.auth.rules import DEFAULT
@@ -82,10 +82,8 @@ def feed_commands(subscriptions: Subscriptions, access: Access) -> Handlers:
 
 
 def _restated_keys(packed: bytes) -> list[bytes]:
-    try:
+    with translating(msgspec.DecodeError, CommandError, "ERR RESTATE takes a msgpack array of keys: "):
         keys: list[bytes] = _KEYS.decode(packed)
-    except msgspec.DecodeError as error:
-        raise CommandError(f"ERR RESTATE takes a msgpack array of keys: {error}") from None
     if not all(key and key[0] < DATABASES for key in keys):
         raise CommandError("ERR each key of RESTATE begins with the number of its database")
     return keys

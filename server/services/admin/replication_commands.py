@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from everwrite.crdt.database_keys import database_number, database_of
 from everwrite.crdt.retirement import without_retired
+from everwrite.errors import translating
 from everwrite.server.commands.handlers.command_table import key_positions, keys_of, row_of, with_stored_keys
 from everwrite.server.commands.resp.arguments import LATER, OK, RESERVED_KEY, SYNTAX, CommandError, integer, word
 from everwrite.server.commands.resp.resp import Error, encode
@@ -140,10 +141,8 @@ class ReplicationCommands:
         if option == "default":
             client.level = client.across = 0
             return OK
-        try:
+        with translating(ValueError, CommandError, "ERR "):
             level = Level.parse(args[1].decode("utf-8", "replace"))
-        except ValueError as error:
-            raise CommandError(f"ERR {error}") from None
         client.level, client.across = level.within_region, level if level.of_regions else 0
         return OK
 

@@ -9,7 +9,7 @@ import msgspec
 import zstandard
 
 from everwrite.crdt.database_keys import DATABASES
-from everwrite.errors import ProtocolError
+from everwrite.errors import ProtocolError, translating
 from everwrite.server.common.settings.memory_settings import MemoryLimit, limit_path
 
 __all__ = ["SIZE_SAMPLES", "Capacity", "Disk", "Incoming", "Limit", "Load", "disks_in"]
@@ -252,10 +252,8 @@ class Capacity:
         if not isinstance(reply, bytes):
             self._warn(f"the space on the cluster's disks cannot be checked: {reply}")
             return []
-        try:
+        with translating(msgspec.DecodeError, ProtocolError, "the reply to EW.DISKS is malformed: "):
             return msgspec.json.decode(reply, type=list[Disk])
-        except msgspec.DecodeError as error:
-            raise ProtocolError(f"the reply to EW.DISKS is malformed: {error}") from None
 
     def _read_limits(self) -> dict[int, Limit]:
         while (fields := self.info(b"memory", b"stats")).get("maxmemory_counting") == "1":

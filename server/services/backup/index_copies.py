@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from everwrite.errors import ServerError, shown_key
+from everwrite.errors import ServerError, shown_key, translating
 from everwrite.server.commands.resp.arguments import CommandError
 
 if TYPE_CHECKING:
@@ -159,10 +159,8 @@ def definition_of(arguments: Sequence[bytes]) -> Definition:
     # A node without an index must not load the stemmers.
     from everwrite.server.search.schema.definitions import parse_definition
 
-    try:
+    with translating(CommandError, IndexRefused):
         return parse_definition(arguments)
-    except CommandError as error:
-        raise IndexRefused(str(error)) from None
 
 
 def is_equivalent(one: Sequence[bytes], other: Sequence[bytes], *, exact: bool = False) -> bool:

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from everwrite.errors import ProtocolError
+from everwrite.errors import ProtocolError, translating
 from everwrite.server.common.settings.global_settings import Value, flat
 from everwrite.server.services.backup.messages import (
     CloseSnapshot,
@@ -71,8 +71,6 @@ class Nodes:
 
 
 def _decoded[T](decode: Callable[..., Any], data: bytes, kind: type[T]) -> T:
-    try:
+    with translating(msgspec.DecodeError, ProtocolError, "the node's reply to a backup request is malformed: "):
         reply: T = decode(data, type=kind)
-    except msgspec.DecodeError as error:
-        raise ProtocolError(f"the node's reply to a backup request is malformed: {error}") from None
     return reply

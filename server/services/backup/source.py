@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from everwrite.bindings.access import database_key_counts
 from everwrite.bindings.frozen import FrozenStore
 from everwrite.crdt.clock import merge
-from everwrite.errors import BackupError, LogCutError, ProtocolError, StorageError
+from everwrite.errors import BackupError, LogCutError, ProtocolError, StorageError, translating
 from everwrite.integrity.backup import checkpoint_position
 from everwrite.integrity.inspection import place, table_name
 from everwrite.integrity.log_archive import read_frames
@@ -145,10 +145,8 @@ class BackupSource:
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
         """Answer an encoded request. Raises an `EverwriteError` to refuse it."""
-        try:
+        with translating(msgspec.DecodeError, ProtocolError, "malformed backup request: "):
             request = _REQUEST.decode(payload)
-        except msgspec.DecodeError as error:
-            raise ProtocolError(f"malformed backup request: {error}") from None
         reply: object = None
         match request:
             case Synchronize():
@@ -261,10 +259,8 @@ class BackupSource:
         tables.used_at = trio.current_time()
         while request.in_order and (first := next(iter(tables.files))) != request.number:
             del tables.files[first]
-        try:
+        with translating(StorageError, BackupError, f"{RefusalText.UNREADABLE_TABLE}: "):
             return await trio.to_thread.run_sync(tables.files[request.number].read, request.offset, request.size)
-        except StorageError as error:
-            raise BackupError(f"{RefusalText.UNREADABLE_TABLE}: {error}") from None
 
     async def _read_log(self, request: ReadLog) -> LogPiece | None:
         if request.run != self._run:

@@ -8,7 +8,7 @@ import msgspec
 import trio
 
 from everwrite.crdt.key_map import KeyMap
-from everwrite.errors import CursorExpiredError, ProtocolError, Unavailable
+from everwrite.errors import CursorExpiredError, ProtocolError, Unavailable, translating
 from everwrite.feed.cursor import Shard
 from everwrite.feed.progress import lost_origins, rewound
 from everwrite.feed.reader import FeedReader
@@ -92,10 +92,8 @@ class Source:
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
         """Answer a request of another node."""
-        try:
+        with translating(msgspec.DecodeError, ProtocolError, "a request of the change feed is malformed: "):
             request = _REQUESTS.decode(payload)
-        except msgspec.DecodeError as error:
-            raise ProtocolError(f"a request of the change feed is malformed: {error}") from None
         if isinstance(request, Read):
             return msgspec.msgpack.encode(await self.read(request))
         await self._acknowledgements.hold(request.positions)

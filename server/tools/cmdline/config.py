@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from everwrite.errors import ConfigError, DeadlineError, UnreachableError
+from everwrite.errors import ConfigError, DeadlineError, UnreachableError, translating
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS, rank
 from everwrite.server.tools.cmdline.serve import show
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
@@ -134,10 +134,8 @@ def set_settings(
     body: dict[str, Any] = {"changes": parse_pairs(pairs)}
     if file is not None:
         content = read_file(file)
-        try:
+        with translating(ConfigError, ConfigError, f"{file}: "):
             body["settings"] = nested(flat(content))
-        except ConfigError as error:
-            raise ConfigError(f"{file}: {error}") from None
     body |= conditions
     _change(address, body, review(address, {"config": body}, output, dry_run=dry_run, yes=yes), wait, output)
 

@@ -3,7 +3,7 @@
 import random
 from pathlib import Path
 
-from everwrite.errors import LabError
+from everwrite.errors import LabError, translating
 from everwrite.server.tools.labs.control import LabStatus, NodeStatus
 
 __all__ = ["find_node", "flip_table_bit"]
@@ -23,7 +23,7 @@ def find_node(status: LabStatus, name: str) -> NodeStatus:
 
 def flip_table_bit(directory: Path) -> tuple[Path, int]:
     """Damage the largest table of a data directory. Returns the file and the byte offset. Raises `LabError`."""
-    try:
+    with translating((OSError, ValueError), LabError, f"no table file in {directory} could be changed: "):
         size, path = max((path.stat().st_size, path) for path in (directory / "tables").glob("*.table"))
         # The first half has data blocks, also in a small table.
         offset = random.randrange(size // 4, size // 2)
@@ -32,6 +32,4 @@ def flip_table_bit(directory: Path) -> tuple[Path, int]:
             flipped = bytes([file.read(1)[0] ^ 1])
             file.seek(offset)
             file.write(flipped)
-    except (OSError, ValueError) as error:
-        raise LabError(f"no table file in {directory} could be changed: {error}") from None
     return path, offset

@@ -18,7 +18,7 @@ from everwrite.bindings.overrides import key_positions, override, override_page,
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.database_keys import LATE_MARK
 from everwrite.crdt.need import LateWrite
-from everwrite.errors import ClockDriftError, ReadOnlyError, TooLargeError
+from everwrite.errors import ClockDriftError, ReadOnlyError, TooLargeError, translating
 from everwrite.fs.scratch_files import ScratchFiles
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
@@ -60,10 +60,8 @@ class Override(msgspec.Struct, array_like=True, frozen=True):
 
 def run_override(call: StoreCall) -> object:
     """EW.OVERRIDE key payload [ADOPT]. The reply is that of `override_key`."""
-    try:
+    with translating(msgspec.DecodeError, CommandError, "ERR EW.OVERRIDE: the payload is malformed: "):
         asked = msgspec.msgpack.decode(call.args[2], type=Override)
-    except msgspec.DecodeError as error:
-        raise CommandError(f"ERR EW.OVERRIDE: the payload is malformed: {error}") from None
     if call.args[3:] != [b"ADOPT"] * asked.adopts:
         raise CommandError(SYNTAX)
     keys = {write.key for write in asked.writes}

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from everwrite.api.database import Database
 from everwrite.crdt.database_keys import SCOPE_PINS, database_pin
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
-from everwrite.errors import ConfigError, FormatError, PeerError
+from everwrite.errors import ConfigError, FormatError, PeerError, translating
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.sharding.placement_switch import set_placement
 from everwrite.server.common.settings.config import NodeConfig
@@ -41,10 +41,8 @@ def choose_placement(config: NodeConfig, store: Database) -> None:
     automatic = config.placement == "auto"
     bits = 0 if config.placement == "whole-key" else config.partitions.bit_length() - 1
     slots = config.placement == "slots" or (automatic and config.redis_cluster)
-    try:
+    with translating(ValueError, ConfigError, f"{'pinned_buckets' if config.pinned_buckets else 'pinned_databases'}: "):
         wanted = PlacementRule(bits, pins, slots)
-    except ValueError as error:
-        raise ConfigError(f"{'pinned_buckets' if config.pinned_buckets else 'pinned_databases'}: {error}") from None
     unbound = store.placement == WHOLE_KEY or state is PlacementState.PROVISIONAL
     if unbound and not origin_names(store):
         set_placement(store, wanted, PlacementState.PROVISIONAL if automatic else PlacementState.FINAL)

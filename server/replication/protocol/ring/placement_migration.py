@@ -22,7 +22,7 @@ from everwrite.api.database import Database
 from everwrite.api.expiry import repair_all
 from everwrite.crdt.batch import decode_batch
 from everwrite.crdt.placement import PlacementRule
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, translating
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.log.updated_keys import key_page
 from everwrite.replica.repair import exchange
@@ -138,10 +138,8 @@ class Migration:
 
     def rule(self, *, hash_tags: bool, pins: Sequence[bytes], slots: bool = False) -> PlacementRule:
         """The target rule for this cluster's number of partitions. Raises `ConfigError` for invalid pins."""
-        try:
+        with translating(ValueError, ConfigError):
             return PlacementRule(self._bits if hash_tags else 0, pins, slots)
-        except ValueError as error:
-            raise ConfigError(str(error)) from None
 
     def check_ready(self, rule: PlacementRule) -> None:
         """Raise `ConfigError` unless the node can migrate to `rule`. Changes nothing."""

@@ -14,7 +14,7 @@ import msgspec
 
 from everwrite.api.database import Database
 from everwrite.crdt.stability import report_name
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, translating
 from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring, partitions_in
 from everwrite.server.common.placement.spares import first_rings
@@ -103,10 +103,8 @@ def recover_ring(
     Raises `ConfigError` if the nodes form no ring and, unless `force` is set, if the directory has a ring of `region`
     or the store contradicts the new one. With `dry_run`, the ring is not written.
     """
-    try:
+    with translating(ValueError, ConfigError, "the members form no ring: "):
         ring = initial_ring(region, nodes, partitions, replication_factor)
-    except ValueError as error:
-        raise ConfigError(f"the members form no ring: {error}") from None
     file = RingFile(directory, "ring")
     saved = file.load()
     rings = {each.region: each for each in decode_rings(saved)} if saved is not None else {}

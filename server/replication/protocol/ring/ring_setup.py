@@ -3,7 +3,7 @@
 import logging
 
 from everwrite.api.database import Database
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, translating
 from everwrite.integrity.node_state import REBUILDING
 from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.common.placement.replica_groups import grouped_ring
@@ -136,10 +136,8 @@ def _configured_ring(config: NodeConfig) -> Ring:
         for peer in config.peers
         if peer.region == config.region and peer.node is not None
     ]
-    try:
+    with translating(ValueError, ConfigError, f"the nodes of region {config.region} make no ring: "):
         return initial_ring(config.region, nodes, config.partitions, config.replication_factor)
-    except ValueError as error:
-        raise ConfigError(f"the nodes of region {config.region} make no ring: {error}") from None
 
 
 def own_address(config: NodeConfig) -> str:

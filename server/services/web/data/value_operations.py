@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from everwrite.bindings.contents import RESTORABLE_KINDS
-from everwrite.errors import ReadTimeout, SiblingsError, WrongTypeError
+from everwrite.errors import ReadTimeout, SiblingsError, WrongTypeError, translating
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.services.web.data.operations import Call, Command, Operations, Steps, json_reply
 from everwrite.server.services.web.error_responses import ApiError, bad_request, not_found
@@ -149,11 +149,9 @@ def _content_of(kind: str, body: bytes) -> list[tuple[bytes, bytes]]:
     """What is to be written as a `kind`: a body like the `content` of a conflict. Raises `ApiError` for others."""
     if kind not in RESTORABLE_KINDS:
         raise bad_request(f"type must be one of {', '.join(RESTORABLE_KINDS)}, not {kind[:40]!r}")
-    try:
+    with translating(msgspec.DecodeError, bad_request, "the body must be the content that a conflict shows: "):
         found = msgspec.json.decode(body or b"[]", type=list[tuple[_Shown, _Shown]])
         return [(name.value(), value.value()) for name, value in found]
-    except msgspec.DecodeError as error:
-        raise bad_request(f"the body must be the content that a conflict shows: {error}") from None
 
 
 def _reinstate(call: Call) -> Steps:

@@ -6,6 +6,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from everwrite.errors import translating
 from everwrite.server.commands.auth.rules import READ
 from everwrite.server.services.backup import messages
 from everwrite.server.services.web.error_responses import ApiError, bad_request
@@ -47,10 +48,8 @@ async def _relay(node: HttpNode, request: Request, kind: type[messages.Request])
         node.access.audit.denied(name, client, "http", "command", b"backup")
         raise ApiError(403, "forbidden", "a backup needs the ACL rules +ew.admin +dump +acl|getuser %R~* alldbs")
     query = dict(request.query_params)
-    try:
+    with translating(msgspec.ValidationError, bad_request, "the query is invalid: "):
         wanted = msgspec.convert(query, kind, strict=False)
-    except msgspec.ValidationError as error:
-        raise bad_request(f"the query is invalid: {error}") from None
     source = query.get("node", "")
     reply = await node.backups.ask(source, wanted)
     if isinstance(wanted, messages.ReadTable | messages.ReadLog):

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.requests import Request
 
+from everwrite.errors import translating
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.placement.view import (
     ChangeBody,
@@ -78,10 +79,8 @@ async def add_pins(node: HttpNode, request: Request) -> object:
 
 
 async def _parsed[T](request: Request, parse: Callable[[bytes], T]) -> T:
-    try:
+    with translating(ValueError, bad_request):
         return parse(await small_body(request))
-    except ValueError as error:
-        raise bad_request(str(error)) from None
 
 
 def _ring_of(node: HttpNode) -> Ring:

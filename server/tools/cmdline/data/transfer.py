@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, translating
 from everwrite.server.commands.auth.passwords import read_password_file
 from everwrite.server.tools.cmdline.support.login import LOGIN_HINT, Login, current_login, login_options
 from everwrite.server.tools.cmdline.support.node_api import redis_node_option
@@ -267,10 +267,8 @@ def _endpoint(
     from everwrite.client.addresses import parse_target
     from everwrite.server.tools.transfer.connection import Endpoint
 
-    try:
+    with translating(ConfigError, ConfigError, f"{option}: "):
         parsed = parse_target([url], None, None)
-    except ConfigError as error:
-        raise ConfigError(f"{option}: {error}") from None
     address, *others = parsed.regions[parsed.home]
     if (others and not several) or parsed.options or parsed.database:
         raise ConfigError(f"{option}: name one server, without a database or options: all databases are read")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, translating
 from everwrite.server.commands.auth.passwords import read_password_file
 from everwrite.server.common.settings.environment import PASSWORD_VARIABLE
 
@@ -47,10 +47,8 @@ class Login:
         """The TLS context. Raises `ConfigError` if a file is unusable."""
         from everwrite.util.tls import tls_context
 
-        try:
+        with translating(OSError, ConfigError):
             return tls_context(self.tls_ca, self.tls_cert, self.tls_key)
-        except OSError as error:
-            raise ConfigError(str(error)) from None
 
     def credentials(self) -> tuple[str, bytes] | None:
         """The user and password, or None without either. The first call raises `ConfigError` for an unusable file.
