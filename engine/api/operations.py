@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Buffer, Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import batched
 from typing import TYPE_CHECKING, Any
 
@@ -92,14 +92,11 @@ class Operations(Reads, MutableMapping[bytes, bytes]):
         store.commit_log()
         while True:
             try:
-                stream = store.open_stream(since)
-                try:
+                with closing(store.open_stream(since)) as stream:
                     while (batch := stream.next_batch(5000, 1 << 20)) is not None:
                         since = stream.sent
                         yield batch
                     return
-                finally:
-                    stream.close()
             except LogCutError:
                 held = store.applied
                 yield from store.resync_batches(since)

@@ -7,6 +7,7 @@ goes on with the old one.
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -125,14 +126,12 @@ def _prepare_target(files: Files, path: str) -> None:
 def _discard(files: Files, path: str) -> None:
     """Remove what an attempt left behind, as far as that works: the error that ended it is the one to report."""
     for folder in (*(place(path, name) for name in _ALL_FOLDERS), path):
-        try:
+        with suppress(OSError):
             for name in files.listdir(folder):
                 if place(folder, name) not in (place(path, each) for each in _ALL_FOLDERS):
                     files.remove(place(folder, name))
             if isinstance(files, PosixFiles):
                 Path(folder).rmdir()
-        except OSError:
-            pass
 
 
 def _sync(files: Files, path: str) -> None:

@@ -1,6 +1,7 @@
 """Host name lookups that cannot use up the threads of other work."""
 
 import socket
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -20,19 +21,10 @@ class NameLookups(trio.abc.HostnameResolver):
     def __init__(self) -> None:
         self._limiter = trio.CapacityLimiter(THREADS_MAX)
 
-    async def getaddrinfo(
-        self,
-        host: bytes | None,
-        port: bytes | str | int | None,
-        family: int = 0,
-        type: int = 0,
-        proto: int = 0,
-        flags: int = 0,
-    ) -> Any:
+    async def getaddrinfo(self, *arguments: Any, **named: Any) -> Any:
         """See `socket.getaddrinfo`."""
-        return await trio.to_thread.run_sync(
-            socket.getaddrinfo, host, port, family, type, proto, flags, abandon_on_cancel=True, limiter=self._limiter
-        )
+        look_up = partial(socket.getaddrinfo, *arguments, **named)
+        return await trio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=self._limiter)
 
     async def getnameinfo(self, sockaddr: tuple[str, int] | tuple[str, int, int, int], flags: int) -> tuple[str, str]:
         """See `socket.getnameinfo`."""

@@ -50,8 +50,5 @@ def http_caller(address: str, user: bytes) -> bytes:
 
 def call_for(caller: bytes, function: Callable[..., object], *arguments: object) -> None:
     """Call a function with `CALLER` set. A callback needs this, since it runs in the context of another task."""
-    previous = CALLER.set(caller)
-    try:
+    with CALLER.set(caller):
         function(*arguments)
-    finally:
-        CALLER.reset(previous)

@@ -117,11 +117,8 @@ class Control:
 
     def __call__(self, client: Client, args: list[bytes]) -> bytes | None:
         """Answer a command whose arity has been checked: the encoded reply, or None when it comes later."""
-        previous = CALLER.set(self.host.frontend.command_stats.callers.of_client(client))
-        try:
+        with CALLER.set(self.host.frontend.command_stats.callers.of_client(client)):
             return self._answer(client, args)
-        finally:
-            CALLER.reset(previous)
 
     def _answer(self, client: Client, args: list[bytes]) -> bytes | None:
         if args[0] == _UNRESOLVED_MARK:

@@ -444,11 +444,8 @@ class Inspector:
 
         async def run(words: list[bytes]) -> Any:
             node.monitor.inspected[key] += 1
-            previous = CALLER.set(INSPECTION)
-            try:
+            with CALLER.set(INSPECTION):
                 reply = await node.remote.run_here(request_of(words), Level.ONE, 2, seconds)
-            finally:
-                CALLER.reset(previous)
             if not reply or reply.startswith(b"-"):
                 raise ConfigError(error_text(reply) if reply else "this node no longer serves the key")
             return decode(reply)

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_to_bytes
@@ -146,11 +147,9 @@ def duration(name: str, description: str, unit: str, most: int) -> Parameter:
     """A duration that is parsed to a whole number of `unit`, from 1 to `most`."""
 
     def parse(text: str) -> int:
-        try:
+        with suppress(ValueError):
             if 1 <= (count := parse_duration(text, unit)) <= most:
                 return count
-        except ValueError:
-            pass
         raise ValueError(
             f"must be a whole number of {unit} from 1 to {most}, or a duration such as 5m, not {text[:40]!r}"
         )

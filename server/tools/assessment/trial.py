@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, fields
 from typing import Final
 
@@ -124,11 +125,9 @@ def _requests(entries: Sequence[Entry]) -> Volumes:
 
 def _bytes_per_change(store: Database, batch_changes: int) -> float:
     stream, size = store.open_stream({}), 0
-    try:
+    with closing(stream):
         for _ in range(_BATCHES_MEASURED):
             if (batch := stream.next_batch(batch_changes)) is None:
                 break
             size += len(batch)
         return size / (stream.changes or 1)
-    finally:
-        stream.close()

@@ -1,6 +1,7 @@
 """`everwrite lab`: run a cluster on this machine, and inject faults into it."""
 
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -71,11 +72,8 @@ def lab(ctx: click.Context, /, data: Path | None, given: tuple[str, ...], **layo
     from everwrite.server.tools.labs.view import LiveView, PlainView
 
     options = LabOptions(_folder(data), plan, settings=settings_for(plan, given), watched=sys.stdout.isatty())
-    view = LiveView() if options.watched else PlainView()
-    try:
+    with closing(LiveView() if options.watched else PlainView()) as view:
         ctx.exit(trio.run(Lab(options, view).run))
-    finally:
-        view.close()
 
 
 def _folder(data: Path | None) -> Path:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Annotated, Final, Self
 
 from everwrite.client.commands import word
@@ -39,11 +40,9 @@ class ScoredMembers(Body):
 
 def _bound(name: str, description: str) -> Parameter:
     def parse(text: str) -> float:
-        try:
+        with suppress(ValueError):
             if not math.isnan(number := float(text)):
                 return number
-        except ValueError:
-            pass
         raise ValueError(f"must be a number, not {text[:40]!r}")
 
     return Parameter(name, description, {"type": "number"}, parse)

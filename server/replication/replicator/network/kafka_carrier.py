@@ -4,6 +4,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any, Final
 
 import trio
@@ -187,8 +188,7 @@ class KafkaCarrier:
 
         # The library requires a group, but the consumer neither joins it nor commits offsets.
         settings = {"group.id": self._topic, **_CONSUMER_DEFAULTS, **self._settings, **_CONSUMER_REQUIRED}
-        consumer = self._kafka.Consumer(settings)
-        try:
+        with closing(self._kafka.Consumer(settings)) as consumer:
             consumer.assign([self._kafka.TopicPartition(self._topic, 0, self._end_offset(consumer))])
             self._client_error = ""
             trio.from_thread.run_sync(self._ready.set)
@@ -206,8 +206,6 @@ class KafkaCarrier:
                 if records:
                     trio.from_thread.run_sync(hand_over, records)
                     heard_at = time.monotonic()
-        finally:
-            consumer.close()
 
     def _end_offset(self, consumer: Any) -> int:
         """The end of this node's topic, which is created if it is missing. Raises `KafkaException`."""

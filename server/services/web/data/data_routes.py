@@ -4,7 +4,7 @@ import base64
 import binascii
 import re
 from collections.abc import Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -50,11 +50,9 @@ JSON_BYTES_MAX: Final = 16 << 20
 
 
 def _last_key(cursor: str) -> bytes:
-    try:
+    with suppress(binascii.Error):
         if re.fullmatch("k[A-Za-z0-9_-]*", cursor):
             return base64.urlsafe_b64decode(cursor[1:] + "==")
-    except binascii.Error:
-        pass
     raise ValueError("must be the cursor of the previous page")
 
 

@@ -2,6 +2,7 @@
 
 import math
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -42,13 +43,11 @@ def _parse_keep(_ctx: click.Context, _param: click.Parameter, text: str | None) 
     if re.fullmatch(r"[0-9.]+\s*m", text.strip(), re.IGNORECASE):
         # Months mistaken for minutes would delete nearly all backups.
         raise click.BadParameter(f"{text!r} is ambiguous: write minutes as 30min, and months as days, such as 90d")
-    try:
+    with suppress(ValueError):
         if re.fullmatch(r"[0-9]{1,9}", text.strip()) and int(text):
             return Retention(newest=int(text))
         if re.search("[a-zA-Z]", text) and (seconds := parse_duration(text, "seconds")):
             return Retention(seconds=seconds)
-    except ValueError:
-        pass
     raise click.BadParameter(f"{text!r} must be a number of backups, such as 10, or a duration, such as 7d")
 
 

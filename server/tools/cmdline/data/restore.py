@@ -5,7 +5,7 @@ import math
 import os
 import re
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
@@ -54,7 +54,7 @@ def _parse_time(_ctx: click.Context, _param: click.Parameter, text: str | None) 
     if text is None:
         return None
     text = text.strip()
-    try:
+    with suppress(ValueError):
         if found := re.fullmatch(r"(.*[a-z])\s+ago", text, re.IGNORECASE):
             at_ms = int(time.time() * 1000) - parse_duration(found[1], "ms")
         elif found := re.fullmatch(r"@?([0-9]{10})(?:\.([0-9]+))?|([0-9]{13})", text):
@@ -66,8 +66,6 @@ def _parse_time(_ctx: click.Context, _param: click.Parameter, text: str | None) 
             at_ms = int(moment.replace(microsecond=0).timestamp()) * 1000 + moment.microsecond // 1000
         if 0 <= at_ms < 10**14:
             return at_ms
-    except ValueError:
-        pass
     raise click.BadParameter(f"{text!r} must be like 2026-12-24T18:30:00Z, a Unix time, or '5m ago'")
 
 
