@@ -156,15 +156,7 @@ class Node:
             self, core, redis, messaging, routing, regions, failover,
             scattering=self.scattering, sessions=intake.sessions,
         )  # fmt: skip
-        self.eviction = assemble_eviction(
-            core,
-            redis,
-            routing.remote,
-            regions.configuration,
-            regions.planner,
-            messaging.pubsub,
-            regions.homes.table.drained,
-        )
+        self.eviction = assemble_eviction(core, redis, routing, regions)
         routing.configure_admission()
         self.web = Web(
             self, core, redis, messaging, routing, events, regions, conflicts, failover, intake,

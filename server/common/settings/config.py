@@ -648,10 +648,7 @@ def _wrong_names(dns: Dns, regions: set[str], ports: Mapping[int, str]) -> Itera
     if dns.port in ports and dns.port:
         yield "dns.port", f"{dns.port} is also {ports[dns.port]}: each listener needs a port of its own"
     try:
-        zone = zone_of(
-            dns.zone, dns.regions, near=dns.near, weights=dns.weights, servers=dns.servers, places=dns.places,
-            geoip=dns.geoip,
-        )  # fmt: skip
+        zone = zone_of(**dns.zone_arguments())
     except ZoneError as error:
         yield f"dns.{error.part}", str(error)
         return

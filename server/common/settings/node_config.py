@@ -159,6 +159,10 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     host: Annotated[str, _about("Address of the DNS listener.", allowed="a host name or an IP address")] = "127.0.0.1"
     port: Annotated[Port, _about("Port for DNS over UDP and TCP; 0 lets the system choose.")] = 5353
 
+    def zone_arguments(self) -> dict[str, Any]:
+        """The arguments of `zone_of`: all but the listener's address."""
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if name not in ("host", "port")}
+
 
 class Etcd(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Where the configuration of all regions is decided, instead of among the nodes."""

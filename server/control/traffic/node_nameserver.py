@@ -23,17 +23,7 @@ class NodeNames:
     """
 
     def __init__(self, config: Dns, health: HealthAgent, configuration: ConfigAgent, on_overuse: OnOveruse) -> None:
-        zone = zone_of(
-            config.zone,
-            config.regions,
-            near=config.near,
-            weights=config.weights,
-            servers=config.servers,
-            ttl=config.ttl,
-            places=config.places,
-            geoip=config.geoip,
-            by_latency=config.by_latency,
-        )
+        zone = zone_of(**config.zone_arguments())
         default_server_addresses(zone, config.host)
         self._geoip = GeoFile(zone, config.geoip, strict=False) if config.geoip is not None else None
         self._health = health
