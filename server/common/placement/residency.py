@@ -50,10 +50,6 @@ class Rule(msgspec.Struct, array_like=True, frozen=True):
         """What it covers, for people."""
         return f"bucket {self.prefix.decode(errors='replace')}" if self.prefix else f"database {self.number}"
 
-    def covers(self, number: int, name: bytes) -> bool:
-        """Whether it is about a key, as the clients of a database name it."""
-        return name.startswith(self.prefix) if self.prefix else number == self.number
-
     def __str__(self) -> str:
         parts = [f"only in {', '.join(self.regions)}"] if self.regions else []
         if self.standby is not None:

@@ -10,7 +10,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.tokens import positions_in
-from everwrite.errors import Recovering, Unavailable
 from everwrite.server.common.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
@@ -73,7 +72,6 @@ class Coordination:
         self._served = -1
         # The members by their bits in masks: those of the region, and whom the ring names besides.
         self.members = outbound.members
-        self.name_of = self.members.name_of
         self._caching = frontend.caching
         self._cache_bytes = cache_bytes
         # By whether the region is unwell.
@@ -374,30 +372,6 @@ class Coordination:
     def level_of(self, keys: Iterable[bytes]) -> Level:
         """The level of a request of these keys that names none: the strongest of their buckets."""
         return Level(self._frontend.level_of_keys(keys))
-
-    def admit(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> None:
-        """Check ahead of time, and raise `Unavailable` or `Recovering`, if a command on these keys would be refused.
-
-        Only this region's replicas count. `writes`: enough replicas have to be alive for its updates, too.
-        """
-        level = self.level_of(keys) if level is None else level
-        level = level.within_region
-        quorums = self._frontend.quorums
-        for key in keys:
-            mask, required = quorums.to_ask(key, level)
-            if (self.recovering and required > 1) or not quorums.serves(key):
-                raise Recovering(
-                    "this node is catching up with its region; nothing was done: ask another node, or again soon",
-                    required=required, alive=(quorums.alive & mask).bit_count(),
-                )  # fmt: skip
-            lack = quorums.too_few_alive(key, level, writes=writes)
-            if lack is not None:
-                alive, required = lack
-                raise Unavailable.counted(
-                    "too few replicas of this region are alive; nothing was done: try again, or ask for the level ONE",
-                    required,
-                    alive,
-                )
 
     def replica_counts(self, key: bytes, level: Level) -> tuple[int, int]:
         """How many replicas of a key a level requires, and how many are alive."""

@@ -192,17 +192,14 @@ def test_another_ring_may_take_a_key_away(node: Node) -> None:
 def test_what_is_not_filled_is_not_served(node: Node) -> None:
     node.ring(make_ring(2, spread), frozenset({4}))
     node.region(recovering=True)  # of some partitions, so that what it has of others can be served
-    node.coordination.admit([ABE])
-    for key in (ABC, BCD):
-        with pytest.raises(Recovering):
-            node.coordination.admit([ABE, key], Level.ONE)
+    assert [node.frontend.quorums.serves(key) for key in (ABE, ABC, BCD)] == [True, False, False]
+    assert not node.coordination.recovering
     # Where every node holds everything one that is catching up serves ONE.
     node.ring(make_ring(3, lambda p: Assignment(tuple("abcde"))), frozenset())
     node.region(recovering=True)
-    node.coordination.admit([ABC, BCD], Level.ONE)
-    with pytest.raises(Recovering) as raised:
-        node.coordination.admit([ABC])
-    assert (raised.value.required, raised.value.alive) == (3, 5)
+    assert all(map(node.frontend.quorums.serves, (ABC, BCD)))
+    assert node.coordination.recovering
+    assert node.coordination.replica_counts(ABC, Level.LOCAL_QUORUM) == (3, 5)
 
 
 def test_a_node_beside_the_largest_ring_knows_all_its_nodes(node: Node) -> None:
@@ -216,9 +213,19 @@ def test_a_node_beside_the_largest_ring_knows_all_its_nodes(node: Node) -> None:
     )
     node.ring(make_ring(2, lambda p: Assignment(holders), names), frozenset())
     [target] = node.frontend.cluster.targets([ABC])
-    assert node.coordination.name_of(target) == "n62"
+    assert node.coordination.members.name_of(target) == "n62"
     assert node.coordination.coordinators_of(ABC) == ["n62"]
     assert node.frontend.quorums.members == NODES_MAX + 1
+
+
+def shortage(node: Node, keys: list[bytes], *, writes: bool = False) -> tuple[int, int] | None:
+    """The required and the living replicas of the first key that has too few for the request's level."""
+    level = node.coordination.level_of(keys)
+    for key in keys:
+        if lack := node.frontend.quorums.too_few_alive(key, level, writes=writes):
+            alive, required = lack
+            return required, alive
+    return None
 
 
 def test_a_request_has_the_strongest_level_of_its_keys(node: Node) -> None:
@@ -227,33 +234,25 @@ def test_a_request_has_the_strongest_level_of_its_keys(node: Node) -> None:
     assert node.coordination.level_of([b"one:k", b"all:k", b"k"]) is Level.ALL
     key = next(b"all:%d" % i for i in range(1000) if partition_of(b"all:%d" % i, BITS) == 0)
     node.region(dead="b")
-    node.coordination.admit([ABC])
-    with pytest.raises(Unavailable) as raised:
-        node.coordination.admit([ABC, key])
-    assert (raised.value.required, raised.value.alive) == (3, 2)
+    assert shortage(node, [ABC]) is None
+    assert shortage(node, [ABC, key]) == (3, 2)
 
 
 def test_a_key_without_enough_replicas_is_refused(node: Node) -> None:
     node.region(dead="bc")
-    node.coordination.admit([ABE])
-    with pytest.raises(Unavailable) as raised:
-        node.coordination.admit([ABE, ABC])
-    assert (raised.value.required, raised.value.alive) == (2, 1)
+    assert shortage(node, [ABE]) is None
+    assert shortage(node, [ABE, ABC]) == (2, 1)
     # While b, c and e are taking over, writes need two of them as well.
     joining = Assignment(("a", "d", "e"), ("b", "c", "e"), Phase.JOINING)
     node.ring(make_ring(2, lambda p: joining if p == 0 else spread(p)))
-    node.coordination.admit([ABC])
-    with pytest.raises(Unavailable) as raised:
-        node.coordination.admit([ABC], writes=True)
-    assert (raised.value.required, raised.value.alive) == (2, 1)
+    assert shortage(node, [ABC]) is None
+    assert shortage(node, [ABC], writes=True) == (2, 1)
 
 
 def test_whom_the_region_does_not_know_yet_counts_as_down(node: Node) -> None:
     node.region(names="abc")
-    with pytest.raises(Unavailable) as raised:
-        node.coordination.admit([key_in(3)])
-    assert (raised.value.required, raised.value.alive) == (2, 1)
-    node.coordination.admit([ABC, ABE])
+    assert shortage(node, [key_in(3)]) == (2, 1)
+    assert shortage(node, [ABC, ABE]) is None
 
 
 def test_a_write_waits_for_the_replicas_of_its_key_and_follows_the_ring(node: Node) -> None:
