@@ -256,7 +256,7 @@ class AsyncLock(BaseLock[Awaited]):
         await anyio.sleep(seconds)
 
 
-class AsyncPipeline(Recorder):
+class AsyncPipeline(Recorder[_Calls]):
     """Commands that are sent together. Made by `AsyncClient.pipeline`; for one task at a time.
 
     >>> import anyio, everwrite
@@ -268,10 +268,6 @@ class AsyncPipeline(Recorder):
     >>> anyio.run(main)
     ([None, 1], 1)
     """
-
-    def __init__(self, client: _Calls) -> None:
-        super().__init__()
-        self._client = client
 
     async def run(self, *, raise_errors: bool = True, **options: Unpack[Options]) -> list[Any]:
         """As `Pipeline.run`."""

@@ -241,7 +241,7 @@ class Session(_Calls, BaseSession[Blocking]):
     """
 
 
-class Pipeline(Recorder):
+class Pipeline(Recorder[_Calls]):
     """Commands that are sent together. Made by `Client.pipeline`; for one thread at a time.
 
     >>> import everwrite
@@ -254,10 +254,6 @@ class Pipeline(Recorder):
     (None, 1)
     >>> client.close()
     """
-
-    def __init__(self, client: _Calls) -> None:
-        super().__init__()
-        self._client = client
 
     def run(self, *, raise_errors: bool = True, **options: Unpack[Options]) -> list[Any]:
         """Send what is recorded, and return the results in order; then the pipeline is empty.

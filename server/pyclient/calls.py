@@ -58,7 +58,7 @@ class Calls(Operations[Mode], ABC):
         result: T = checked(answer.results())[0]
         return result
 
-    async def _send_recorded(self, pipeline: Recorder, raise_errors: bool, options: Options) -> list[Any]:
+    async def _send_recorded(self, pipeline: Recorder[Any], raise_errors: bool, options: Options) -> list[Any]:
         wanted, laters = pipeline.take()
         results = (await self._exchange(wanted, options)).results()
         for later, result in zip(laters, results, strict=True):

@@ -35,10 +35,11 @@ class Later[T]:
         self._done, self._result = True, result
 
 
-class Recorder(Operations[Recorded]):
+class Recorder[Client](Operations[Recorded]):
     """What both clients' pipelines record with. Each method returns a `Later`."""
 
-    def __init__(self) -> None:
+    def __init__(self, client: Client) -> None:
+        self._client = client
         self.commands: list[Command[Any]] = []
         self.results: list[Later[Any]] = []
 
