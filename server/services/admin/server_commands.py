@@ -13,13 +13,15 @@ from everwrite.server.commands.resp.resp import Error, Simple, Verbatim, encode
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers, Host
+from functools import partial
+
 from everwrite.server.services.admin.info import BUILT_IN_MODULES
 
-__all__ = ["REFUSALS", "ServerCommands"]
+__all__ = ["REFUSALS", "ServerCommands", "refusals_of"]
 
 logger = logging.getLogger("everwrite.frontend")
 
@@ -119,6 +121,15 @@ class ServerCommands:
             self._ended()
         if waiting_client is not None:
             self._host.frontend.reply(waiting_client, reply)
+
+
+def refusals_of(command: str, reasons: Mapping[str, str]) -> Handlers:
+    """Handlers that refuse subcommands. Each key of `reasons` names one or more of them."""
+
+    def refuse(name: str, reason: str, client: Client, args: list[bytes]) -> Error:
+        return Error(f"ERR {command.upper()} {name.upper()} is not supported by Everwrite: {reason}")
+
+    return {f"{command}|{name}": partial(refuse, name, reasons[names]) for names in reasons for name in names.split()}
 
 
 def _time(client: Client, args: list[bytes]) -> object:

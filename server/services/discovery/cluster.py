@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from everwrite.crdt.placement import key_slot
 from everwrite.server.commands.resp.arguments import OK, CommandError, shown
 from everwrite.server.commands.resp.resp import Error, Verbatim
+from everwrite.server.services.admin.server_commands import refusals_of
 from everwrite.server.services.discovery.groups import Group, redis_id
 from everwrite.server.services.discovery.locator import local_host
 from everwrite.server.services.discovery.shards import SLOTS, Shard
@@ -69,13 +70,8 @@ class RedisCluster:
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
-        refusals = {
-            f"cluster|{name}": partial(_refuse, name, reason)
-            for names, reason in _UNSUPPORTED.items()
-            for name in names.split()
-        }
         return {
-            **refusals,
+            **refusals_of("cluster", _UNSUPPORTED),
             "readonly": partial(_read_replicas, True),
             "readwrite": partial(_read_replicas, False),
             # A partition that moves is served throughout, so no client gets ASK.
@@ -208,7 +204,3 @@ def _node_line(member: Member, shard: Shard, myself: Member) -> str:
 def _read_replicas(allowed: bool, client: Client, args: list[bytes]) -> object:
     client.reads_replicas = allowed
     return OK
-
-
-def _refuse(name: str, reason: str, client: Client, args: list[bytes]) -> Error:
-    return Error(f"ERR CLUSTER {name.upper()} is not supported by Everwrite: {reason}")

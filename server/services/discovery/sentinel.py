@@ -12,6 +12,7 @@ import trio
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.commands.resp.resp import NULL_ARRAY, Error, Simple
 from everwrite.server.commands.table.pubsub import SWITCH_MASTER
+from everwrite.server.services.admin.server_commands import refusals_of
 from everwrite.server.services.discovery.groups import Group, Member
 from everwrite.server.services.discovery.locator import local_host
 from everwrite.server.services.discovery.sentinel_events import MasterWatch
@@ -50,13 +51,8 @@ class Sentinel:
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
-        refusals = {
-            f"sentinel|{name}": partial(_refuse, name, reason)
-            for names, reason in _UNSUPPORTED.items()
-            for name in names.split()
-        }
         return {
-            **refusals,
+            **refusals_of("sentinel", _UNSUPPORTED),
             "sentinel|get-master-addr-by-name": self._master_address,
             "sentinel|masters": self._masters,
             "sentinel|master": partial(self._about, self._master),
@@ -194,7 +190,3 @@ def _reach(host: str) -> int:
 def _instance(name: str, member: Member, kind: str) -> dict[str, str]:
     flags = kind if member.alive else f"s_down,{kind},disconnected"
     return {"name": name, "ip": member.host, "port": str(member.port), "runid": member.id, "flags": flags}
-
-
-def _refuse(name: str, reason: str, client: Client, args: list[bytes]) -> Error:
-    return Error(f"ERR SENTINEL {name.upper()} is not supported by Everwrite: {reason}")
