@@ -29,6 +29,7 @@ cdef enum Outcome:
 
 
 cdef bint seen_covers(const Seen* seen, Dot dot) noexcept nogil
+cdef bint has_dot(const Element* element, Dot dot) noexcept nogil
 # Rows of a head, which carry its context, or those that a delta brings, which carry none.
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil
 # Keep the total of `row`, one of `rows`, as its origin's earlier one. The result is the copy; NULL when out of memory.

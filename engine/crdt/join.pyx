@@ -310,7 +310,7 @@ cdef bint _covers(const Row* rows, size_t size, Dot dot) noexcept nogil:
     return row != NULL and row.context >= dot.timestamp
 
 
-cdef bint _has_dot(const Element* element, Dot dot) noexcept nogil:
+cdef bint has_dot(const Element* element, Dot dot) noexcept nogil:
     cdef size_t i
     for i in range(element.size):
         if dot_compare(element.dots[i].dot, dot) == 0:
@@ -331,7 +331,7 @@ cdef int join_element(
     cdef size_t i
     cdef bint removed_some = False
     for i in range(mine.size):
-        if _has_dot(theirs, mine.dots[i].dot) or not seen_covers(seen, mine.dots[i].dot):
+        if has_dot(theirs, mine.dots[i].dot) or not seen_covers(seen, mine.dots[i].dot):
             mine.dots[kept] = mine.dots[i]
             kept += 1
         else:
@@ -343,7 +343,7 @@ cdef int join_element(
             outcome |= Outcome.CONFLICT
     mine.size = kept
     for i in range(theirs.size):
-        if not _has_dot(mine, theirs.dots[i].dot) and not _covers(context, context_size, theirs.dots[i].dot):
+        if not has_dot(mine, theirs.dots[i].dot) and not _covers(context, context_size, theirs.dots[i].dot):
             if element_add_dot(mine, theirs.dots[i].dot, theirs.dots[i].value, theirs.dots[i].yields) < 0:
                 return Status.ERR_MEMORY
             outcome |= Outcome.CHANGED

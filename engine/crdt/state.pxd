@@ -50,14 +50,22 @@ cdef enum Kind:
     KIND_BITS = 15            # no type: bit writes of the string; see types/strings/bit_writes.pxd
     KIND_BLOOM = 16
     KIND_ENDED = 17           # no type: left by release 0.6, until a compaction
-    KIND_HIDDEN = 18          # no type: the elements of ended lifetimes; see keys/ttl/hidden_writes.pxd
+    KIND_HIDDEN = 18          # no type: the elements of ended lifetimes; see keys/ttl/hidden_elements.pxd
     KIND_LAST = 18
 
 cdef enum KindMask:
     # Bit k of an int stands for kind k.
     KINDS_MAX = 30
     ELEMENT_KINDS = (2 << KIND_LAST) - 4 - (1 << KIND_ENDED)    # those whose elements are joined
-    SHOWN_KINDS = ELEMENT_KINDS - (1 << KIND_HIDDEN)            # a state's hidden elements are joined as part of these
+    SHOWN_KINDS = ELEMENT_KINDS - (1 << KIND_HIDDEN)
+
+cdef enum:
+    # The first byte of a name in KIND_HIDDEN, unless it is the kind of an element whose name follows.
+    ARCHIVED_RUN = 0xFE     # + a place, a tag with its role, and its other fields
+    HIDDEN_WRITE = 0xFF     # + a place, a tag with its element's kind, and that one's name
+    TAG_AT = 17
+    EMPTY_TAG = 0x80        # in the tag of an archived run or a pointer
+    ARCHIVED_NAME = TAG_AT + 33
 
 # When a score or expiry time replaces that of older, concurrent writes. An optional ninth byte of an element's value.
 cdef enum WriteCondition:
@@ -170,7 +178,7 @@ cdef enum EntryRole:
     # The runs, which assign the writes from `since` on to `life`:
     ROLE_RUN = 4            # its store's, up to its dot
     ROLE_OPEN_RUN = 5       # all of a store that knew no other
-    ROLE_SEALED_RUN = 6     # its store's, up to `upto`, of several ended lifetimes
+    ROLE_SEALED_RUN = 6     # its store's, up to `upto`; see keys/ttl/sealed_runs.pxd
     ROLE_CLAIM = 7          # those without a run of their own store, up to `upto`
 
 
@@ -388,12 +396,16 @@ cdef inline bint head_string_live(const Head* head) noexcept nogil:
 
 cdef inline bint head_hides_writes(const Head* head) noexcept nogil:
     cdef size_t i
-    if head.lifetime.first_ended == 0:
-        return False
-    for i in range(head.size):
+    for i in range(head.size if head.lifetime.first_ended else 0):
         if head.rows[i].is_hidden:
             return True
-    return head.hides_register or head_count(head, Kind.KIND_HIDDEN) != 0
+    return (head.lifetime.first_ended != 0 and head.hides_register) or head_count(head, Kind.KIND_HIDDEN) != 0
+
+
+cdef inline int hidden_format(Slice name) noexcept nogil:
+    """The kind whose values and rows an element of KIND_HIDDEN has."""
+    cdef int tag = name.data[<int>TAG_AT if name.data[0] >= ARCHIVED_RUN else 0]
+    return <int>Kind.KIND_SET if tag & EMPTY_TAG else tag
 
 
 cdef inline int64_t register_deadline(const Head* head) noexcept nogil:

@@ -20,9 +20,9 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, TYPE_KINDS
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
-    KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_TICK, SPACE_USER, Element, Head, TtlEntry,
-    element_live, head_count, head_deadline, head_hides_writes, head_kind, head_live_kinds, head_string_live,
-    head_ttl_dot, show_element,
+    KIND_HIDDEN, KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_TICK, SPACE_USER, Element,
+    Head, TtlEntry, element_live, head_count, head_deadline, head_hides_writes, head_kind, head_live_kinds,
+    head_string_live, head_ttl_dot, show_element,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.entries cimport DROPS_HIDDEN
@@ -120,7 +120,7 @@ cdef class Page:
             return self._emit_whole(kind)
         # A consumer that lags may not have heard that removed writes were hidden. One restatement serves all steps.
         cdef bint drops = _read_effects(change, &does) == DROPS_HIDDEN
-        if drops and (head_hides_writes(head) or change.dot.timestamp <= shown_upto):
+        if drops and ((head.lifetime.first_ended and head_hides_writes(head)) or change.dot.timestamp <= shown_upto):
             return 0
         if drops or _merges_lifetimes(head):
             self._note_preview()
@@ -479,7 +479,7 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
         elif part.tag == PART_EXPIRY:
             does.sets_ttl, does.deadline = True, part.deadline
         elif part.tag == PART_ELEMENT and TRAITS[part.kind].type_kind == KIND_STRING:
-            does.counts = True
+            does.counts |= part.kind != KIND_HIDDEN
         elif part.tag == PART_ELEMENT:
             does.named_kinds |= 1 << TRAITS[part.kind].type_kind
             if part.flags:

@@ -9,8 +9,9 @@ from everwrite.crdt.element_cursor cimport aim_at_elements, walk_element
 from everwrite.crdt.join cimport CHANGED, CONFLICT, Seen, join_element
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, element_counts, element_tally, tally_replace
 from everwrite.crdt.state cimport (
-    ELEMENT_KIND_COUNT, MAX_STATE, Collection, Element, Kind, Row, Sum, Tally, element_clear, element_decode,
-    element_encode, element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row,
+    ARCHIVED_RUN, ELEMENT_KIND_COUNT, MAX_STATE, Collection, Element, Kind, Row, Sum, Tally, element_clear,
+    element_decode, element_encode, element_key, element_live, head_collection, head_encode, head_find, head_is_cleared,
+    head_row,
 )
 from everwrite.crdt.ttl.expired_fields cimport FieldUpdate, after_field_update, before_field_update
 from everwrite.crdt.ttl.field_ends cimport hide_ended_increments, is_field_end
@@ -23,11 +24,11 @@ from everwrite.keys.order_index cimport before_clear
 from everwrite.keys.packing cimport choose_packing, clear_pack, store_element
 from everwrite.keys.sizes cimport awaits_measuring
 from everwrite.keys.swept cimport adopt_sweep
-from everwrite.keys.ttl.hidden_writes cimport add_side
+from everwrite.keys.ttl.hidden_writes cimport add_side, align_element, has_dependent_writes
 from everwrite.storage.lsm cimport UNFILTERED
 from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_reserve, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
+    Buffer, Reader, Slice, buffer_reserve, buffer_slice, empty_slice, put_bytes, put_slice, put_u64, put_u8, reader_of,
     slice_compare, slice_of,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
@@ -354,9 +355,12 @@ cdef int sweep_some(
     cdef Walk walk
     cdef StateCursor ahead
     cdef Part shown, hidden
-    cdef Slice name
+    cdef Slice name, current
     cdef int order, side, has_shown = 0, has_hidden = 0, status = Status.OK
+    cdef bint aligns = False
     if theirs != NULL:
+        aligns = head_find(&keys.head, Kind.KIND_HIDDEN) != NULL or head_find(&keys.theirs, Kind.KIND_HIDDEN) != NULL
+        aligns &= kind != Kind.KIND_HIDDEN and not has_dependent_writes(kind)
         ahead = theirs[0]
         has_shown, has_hidden = _next_of_kind(&ahead.shown, kind, &shown), _next_hidden(&ahead.hidden, kind, &hidden)
     cdef int at_mine = keys.walk_elements(kind, &walk)
@@ -375,8 +379,12 @@ cdef int sweep_some(
             status = put_bytes(place, keys.name.data, keys.name.size) or 1
             break
         budget -= SWEPT_ELEMENT_COST + keys.name.size
+        if aligns:
+            current = keys.name
+            status = align_element(keys, kind, current, shown.value if order >= 0 >= side else empty_slice(), seen)
+            keys.name = current
         element_clear(&keys.their_element)
-        status = element_key(&keys.element_key, keys.loaded_key(), kind, keys.name)
+        status = status or element_key(&keys.element_key, keys.loaded_key(), kind, keys.name)
         if order >= 0 >= side:
             status, budget = status or element_decode(&keys.their_element, shown.value), budget - shown.value.size
             theirs.shown = ahead.shown
@@ -386,9 +394,11 @@ cdef int sweep_some(
             status, theirs.hidden = status or add_side(&keys.their_element, &keys.element), ahead.hidden
             has_hidden = _next_hidden(&ahead.hidden, kind, &hidden)
         element_clear(&keys.element)
-        if order <= 0:
-            status = status or walk_element(&walk, keys.lsm, &keys.element)
-        status = min(status or merge_element(keys, kind, order <= 0, seen), 0)
+        if aligns:
+            status = status or keys.load_element(kind, current)
+        elif order <= 0:
+            status = status or walk_element(&walk, keys.lsm, &keys.element) or 1
+        status = min(status, 0) or min(merge_element(keys, kind, status > 0, seen), 0)
         if status < 0:
             break
         if order <= 0:
@@ -400,9 +410,9 @@ cdef int sweep_some(
 cdef int _next_hidden(Reader* r, int kind, Part* part) noexcept nogil:
     """As `_next_of_kind`, for the hidden side of an element. It gets the element's own name."""
     cdef int status
-    while (status := _next_of_kind(r, Kind.KIND_HIDDEN, part)) > 0:
-        if part.name.data[0] == kind:
-            part.name = slice_of(part.name.data + 1, part.name.size - 1)
+    while (status := part_next(r, part)) > 0:
+        if part.tag == PART_ELEMENT_STATE and part.kind == Kind.KIND_HIDDEN and part.name.data[0] >= kind:
+            status, part.name = part.name.data[0] == kind, slice_of(part.name.data + 1, part.name.size - 1)
             break
     return status
 
@@ -411,5 +421,6 @@ cdef int _next_of_kind(Reader* r, int kind, Part* part) noexcept nogil:
     cdef int status
     while (status := part_next(r, part)) > 0:
         if part.tag == PART_ELEMENT_STATE and part.kind == kind:
-            break
+            if kind != Kind.KIND_HIDDEN or part.name.data[0] >= ARCHIVED_RUN:
+                break
     return status

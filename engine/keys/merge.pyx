@@ -17,10 +17,11 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_STRING, SHOWN_KINDS, SPACE_USER, TTL_EVICTED, Collection, Head,
-    Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
-    head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind, head_partial_deadline,
-    head_row, head_string_live, head_ttl_dot, head_write_dot, put_expiry_key, reset_row, rows_insert_at,
+    CREATION_NAME, ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_LAST, KIND_STRING, SHOWN_KINDS, SPACE_USER,
+    TTL_EVICTED, Collection, Head, Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection,
+    head_context, head_count, head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind,
+    head_partial_deadline, head_row, head_string_live, head_ttl_dot, head_write_dot, put_expiry_key, reset_row,
+    rows_insert_at,
 )
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, WRITTEN_ROLES, merge_lifetime_part, replace_ttl_entries
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
@@ -50,10 +51,13 @@ from everwrite.keys.sizes cimport describe_head
 from everwrite.keys.swept cimport is_sweep_offered
 from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.ttl.expiry cimport ENDING_MARK, note_ending
-from everwrite.keys.ttl.hidden_writes cimport hide_writes, reveal_writes, split_named
+from everwrite.keys.ttl.hidden_writes cimport (
+    clear_hidden, has_dependent_writes, hide_writes, reveal_sides, reveal_writes, split_named,
+)
+from everwrite.keys.ttl.sealed_runs cimport restore_runs
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_slice, load_u64, reader_left, reader_of, slice_of, store_u64,
+    Reader, Slice, buffer_slice, load_u64, load_u64_big, reader_left, reader_of, slice_of, store_u64,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
@@ -203,7 +207,9 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         status = defeat_after(keys, change)
     if status >= 0 and keys.head.ttl_count:
         status = prune_ttl_writes(&keys.head, Dot(0, 0))
-    if status >= 0 and (keys.head.has_record or keys.head.record.count):
+    if status >= 0 and head_find(&keys.head, KIND_HIDDEN) != NULL:
+        status = restore_runs(keys)
+    if status >= 0 and (keys.head.has_record or keys.head.record.count or hid_elements):
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
         resolve_lifetime(&keys.head)
         status = _follow_cuts(keys, change, cuts, hid_elements) if keys.head.collection_count else Status.OK
@@ -272,11 +278,16 @@ cdef int _expose_to_delta(Keyspace keys, const Change* change, uint64_t* cuts) n
     """Reveal the hidden writes that a delta may remove or add to. Its writer may have seen them."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
+    cdef int kind, kinds = 0
     while part_next(&r, &part) == 1:
-        if part.tag == PART_CLEAR or (part.tag == PART_ELEMENT and TRAITS[part.kind].rights):
-            cuts[0] = 0
-            return reveal_writes(keys, NULL)
-    return split_named(keys, change, NULL, True)
+        if part.tag == PART_CLEAR:
+            for kind in range(KIND_LAST):
+                kinds |= has_dependent_writes(kind) << kind
+        elif part.tag == PART_ELEMENT and TRAITS[part.kind].rights and part.name.size >= CREATION_NAME:
+            creation = Dot(load_u64_big(part.name.data), load_u64_big(part.name.data + 8))
+            kinds |= is_hidden_write(&keys.head, creation) << part.kind
+    cuts[0] = 0 if kinds else cuts[0]
+    return reveal_sides(keys, kinds) or split_named(keys, change, NULL, True)
 
 
 cdef int _follow_cuts(Keyspace keys, const Change* change, uint64_t before, bint hid_elements) noexcept nogil:
@@ -289,8 +300,8 @@ cdef int _follow_cuts(Keyspace keys, const Change* change, uint64_t before, bint
     elif is_hidden or hid_elements:
         status = split_named(keys, change, head, not is_hidden)
     if head_find(&keys.head, KIND_HIDDEN) != NULL and head_count(&keys.head, KIND_HIDDEN) == 0:
-        # Only floors can be left, which go back to their elements.
-        status = status or reveal_writes(keys, head)
+        # Only pointers can be left, and floors, which go back to their elements.
+        status = status or reveal_sides(keys, SHOWN_KINDS) or reveal_writes(keys, NULL)
         at = head_find(&keys.head, KIND_HIDDEN) - &keys.head.collections[0]
         keys.head.collection_count -= 1
         for i in range(at, keys.head.collection_count):
@@ -402,11 +413,12 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = Status.OK if own else _note_renewed_key(keys, change.dot, part.over, &ended)
             if status >= 0 and not _has_lifetime_part(r):
                 status = join_expiry(&keys.head, part.over, 0)
-        elif part.tag == PART_CLEAR and part.kind == 1 << KIND_HIDDEN:
-            status = sweep_kinds(keys, ELEMENT_KINDS, &seen, NULL)  # what its writer had hidden may show here
         elif part.tag == PART_CLEAR:
-            status = sweep_kinds(keys, part.kind, &seen, NULL)
-            ended.has_lost = ended.kind and ended.checksum != keys.head.sum.low
+            # What its writer had hidden may show here, and the other way round.
+            status = sweep_kinds(keys, SHOWN_KINDS if part.kind == 1 << KIND_HIDDEN else part.kind, &seen, NULL)
+            status = status or (clear_hidden(keys, part.kind, &seen) if head_count(&keys.head, KIND_HIDDEN) else 0)
+            if part.kind != 1 << KIND_HIDDEN:
+                ended.has_lost = ended.kind and ended.checksum != keys.head.sum.low
         elif part.tag == PART_ELEMENT:
             status = 0
             if first_element and part.floor_count and not part.flags:
@@ -576,7 +588,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
             &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, 1, row.origin
         ) == NULL:
             return Status.ERR_MEMORY
-    if part.flags:
+    if part.flags and part.kind != KIND_HIDDEN:
         held = head_collection(&keys.head, part.kind)
         if held == NULL:
             return Status.ERR_MEMORY
@@ -608,7 +620,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     _prepare_join(&keys.theirs)
     status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
     if status == Status.OK and not is_sweep_offered():
-        status = reveal_writes(keys, NULL)
+        status = reveal_sides(keys, SHOWN_KINDS)
     if status < 0:
         return status
     elements = slice_of(r.at, reader_left(&r))
@@ -617,7 +629,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
         if keys.theirs.rows[i].context > keys.clock.last:
             keys.clock.last = keys.theirs.rows[i].context
     seen = Seen(keys.theirs.rows, keys.theirs.size, NULL, 0, False, Dot(0, 0))
-    status = sweep_kinds(keys, SHOWN_KINDS, &seen, &elements)
+    status = sweep_kinds(keys, ELEMENT_KINDS, &seen, &elements)
     if status < 0:
         return status
     loser = join_replacement(&keys.head, keys.theirs.replacement)

@@ -23,6 +23,7 @@ from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
     KIND_ENDED, KIND_HIDDEN, SPACE_SYSTEM, SPACE_USER, YIELD_MARK, Element, ElementDot, Head, Row, TtlEntry, TtlWrite,
     element_decode, element_encode, element_free, element_init, head_decode, head_encode, head_free, head_init,
+    hidden_format,
 )
 from everwrite.crdt.ttl.field_ends cimport is_field_end
 from everwrite.crdt.ttl.lifetimes cimport reveal_string
@@ -56,6 +57,7 @@ cdef class Restamper:
     cdef set known_origins
     cdef dict replacements              # None while timestamps are being collected
     cdef object new_deadline
+    cdef readonly int64_t ended_by
     cdef dict new_origins
     cdef Head head
     cdef Element element
@@ -84,7 +86,7 @@ cdef class Restamper:
         store.errors.check_usable()
         self.store = store
         self.keys = store.keyspace
-        self.cutoff = cutoff
+        self.cutoff, self.ended_by = cutoff, INT64_MAX
         self.newest = store.clock.last
         self.timestamps = set()
         self.origins = set()
@@ -97,15 +99,15 @@ cdef class Restamper:
             self.user_keys += key[0] == SPACE_USER
             self._state(key)
 
-    def rewrite(self, dict replacements not None, new_deadline):
+    def rewrite(self, dict replacements not None, new_deadline, int64_t now_ms=INT64_MAX):
         """Replace the timestamps in memory. After this call the store can only be committed or closed.
 
         `replacements`: the new value of each of `timestamps`, in the same order. `new_deadline(timestamp, deadline_ms)`
-        returns the expiry time for one that was set at a future timestamp.
+        returns the expiry time for one that was set at a future timestamp. Hidden writes end before `now_ms`.
         """
         cdef bytes key
         self.replacements = replacements
-        self.new_deadline = new_deadline
+        self.new_deadline, self.ended_by = new_deadline, now_ms - 1
         # Closing must neither flush a partial result nor record a clean stop: the next start is a new incarnation.
         self.store.stop_writing(ClosedError(f"{self.store.path}: its timestamps were repaired; open it again"))
         for key in self.affected:
@@ -240,10 +242,8 @@ cdef class Restamper:
             elif part.kind == KIND_ENDED:
                 continue
             else:
-                name = part.name.data[: part.name.size]
-                prefix, kind = (name[:1], name[0]) if part.kind == KIND_HIDDEN else (b"", part.kind)
-                self._element(kind, part.value)
-                name = prefix + (<DataType>DATA_TYPES[<int>kind]).restamped_name(name[len(prefix) :], self)
+                self._element(hidden_format(part.name) if part.kind == KIND_HIDDEN else part.kind, part.value)
+                name = (<DataType>DATA_TYPES[part.kind]).restamped_name(part.name.data[: part.name.size], self)
                 check(put_u8(&self.after, PART_ELEMENT_STATE) | put_u8(&self.after, <uint8_t>part.kind))
                 check(put_slice(&self.after, bytes_slice(name)))
             check(put_slice(&self.after, buffer_slice(&self.encoded)))
@@ -285,7 +285,9 @@ cdef class Restamper:
         return self._dot(&write.dot)
 
     cdef int _ttl_entry(self, TtlEntry* entry) except -1:
-        if 0 < entry.until < INT64_MAX:
+        if entry.until <= self.head.lifetime.hidden_upto and entry.dot.timestamp > self.cutoff:
+            entry.until = min(entry.until, self.ended_by)
+        elif 0 < entry.until < INT64_MAX:
             entry.until = self.deadline(entry.dot.timestamp, entry.until)
         entry.since, entry.upto = self.timestamp(0, entry.since), self.timestamp(0, entry.upto)
         self._dot(&entry.life)

@@ -105,7 +105,7 @@ def repair_stores(
     needed = [restamper for restamper, each in zip(restampers, found, strict=True) if each.ahead_ms]
     # The commits are kept close together: an interruption between them leaves the stores with different numberings.
     for restamper in needed:
-        restamper.rewrite(replacements, new_deadline)
+        restamper.rewrite(replacements, new_deadline, now_ms)
     for restamper in needed:
         restamper.commit()
     for restamper in needed:

@@ -5,7 +5,7 @@ from everwrite.keys.data_type cimport DataType
 
 from functools import cache
 
-from everwrite.keys.ttl.hidden_writes import EndedStatePart, HiddenPart
+from everwrite.keys.ttl.hidden_elements import EndedStatePart, HiddenPart
 from everwrite.types.bloom.kind import BloomType
 from everwrite.types.bounded_counters.kind import BoundedCounterType
 from everwrite.types.hashes.kind import FieldTtlPart, HashType

@@ -10,7 +10,7 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Part
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport Head, LifetimeRecord, TtlEntry
+from everwrite.crdt.state cimport ROLE_SEALED_RUN, Head, LifetimeRecord, TtlEntry
 from everwrite.util.coding cimport Buffer, Reader
 
 cdef enum LifetimeAction:
@@ -24,6 +24,7 @@ cdef enum LifetimeAction:
 
 cdef enum:
     ENTRY_BYTES_MAX = 72
+    RESTORED_SLOT = 1 << 20     # of a copy from the archive; see keys/ttl/sealed_runs.pxd
     DERIVED_ENTRIES = 3     # a record has room for so many behind its own; see lifetimes.pxd
 
 # Masks of roles.
@@ -32,6 +33,12 @@ cdef enum:
     RUN_ROLES = 0xF0
     WRITTEN_ROLES = 0x70    # the runs of their own store's writes
     ALL_ROLES = 0xFF
+    UNLESS_SEALED = 0x100
+
+
+cdef inline bint is_sealed(const TtlEntry* entry) noexcept nogil:
+    """Changes must name such an entry. One that has overtaken the removal of its writes would reveal them all."""
+    return entry.role >= ROLE_SEALED_RUN and entry.life.timestamp == 0
 
 
 cdef inline TtlEntry ttl_entry(int role, Dot dot, Dot life) noexcept nogil:

@@ -175,7 +175,8 @@ cdef void replace_ttl_entries(Head* head, int roles, Dot upto, uint64_t after=0)
     for i in range(head.record.count):
         entry = &head.record.entries[i]
         if entry.dot.origin == upto.origin and after < entry.dot.timestamp <= upto.timestamp:
-            entry.is_replaced |= roles >> entry.role & 1
+            if not (roles & UNLESS_SEALED and is_sealed(entry)):
+                entry.is_replaced |= roles >> entry.role & 1
 
 
 cdef TtlEntry* _find_entry(const Head* head, const TtlEntry* wanted) noexcept nogil:
@@ -256,8 +257,9 @@ cdef int merge_lifetime_part(Head* head, const Part* part, Dot dot, int roles) n
     cdef int own = TTL_ROLES * (part.flags & REPLACES_OWN_TTLS) | RUN_ROLES * (part.flags & REPLACES_OWN_RUNS != 0)
     # The writer cannot name the stable entries that it has collected, and that this store may still hold.
     for i in range(head.record.count if part.after else 0):
-        head.record.entries[i].is_replaced |= head.record.entries[i].dot.timestamp <= dot.timestamp - part.after
-    replace_ttl_entries(head, own, Dot(dot.origin, UINT64_MAX))
+        held = &head.record.entries[i]
+        held.is_replaced |= held.dot.timestamp <= dot.timestamp - part.after and not is_sealed(held)
+    replace_ttl_entries(head, own | UNLESS_SEALED, Dot(dot.origin, UINT64_MAX))
     for i in range(part.dot_count):
         entry.dot, entry.slot = dot_at(part.dots, i), <uint32_t>get_varint(&r)
         if (held := _find_entry(head, &entry)) != NULL:
@@ -268,7 +270,7 @@ cdef int merge_lifetime_part(Head* head, const Part* part, Dot dot, int roles) n
     while reader_left(&r) and not r.failed:
         get_ttl_entry(&r, &entry, entry.dot)
         if dot_compare(entry.dot, dot):
-            replace_ttl_entries(head, ALL_ROLES, entry.dot)     # those that its writer has seen, and does not have
+            replace_ttl_entries(head, ALL_ROLES | UNLESS_SEALED, entry.dot)     # its writer has seen them, and has none
             continue
         for i in range(head.record.count if entry.role == ROLE_RUN else 0):
             held = &head.record.entries[i]

@@ -9,7 +9,7 @@ from everwrite.crdt.state cimport (
     ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_SUMMARY, ROLE_TICK, ROLE_TTL, Head, Lifetime, Row,
     TtlEntry, earlier_total, head_is_fold, register_deadline,
 )
-from everwrite.crdt.ttl.entries cimport DERIVED_ENTRIES, ttl_entry
+from everwrite.crdt.ttl.entries cimport DERIVED_ENTRIES, is_sealed, ttl_entry
 from everwrite.util.coding cimport empty_slice, slice_of
 from everwrite.util.hashing cimport hash64
 
@@ -46,7 +46,7 @@ cdef inline bint _precedes(const TtlEntry* run, const TtlEntry* other) noexcept 
     """Of two that cover a write: a run of its own store wins, and else the longer claim or the newer one."""
     if run.role == other.role == ROLE_CLAIM:
         return run.deadline > other.deadline or (run.deadline == other.deadline and dot_compare(run.dot, other.dot) > 0)
-    return other.role == ROLE_CLAIM or (run.role != ROLE_CLAIM and run.since > other.since)
+    return other.role == ROLE_CLAIM or (run.role != ROLE_CLAIM and run.since + is_sealed(other) > other.since)
 
 
 cdef TtlEntry* _run_of(const Head* head, Dot write) noexcept nogil:
@@ -294,6 +294,19 @@ cdef int64_t deadline_of_writes(const Head* head, uint64_t origin, bint is_own, 
 
 cdef bint is_hidden_write(const Head* head, Dot write) noexcept nogil:
     return head.lifetime.first_ended != 0 and write.timestamp < _run_of(head, write).cut
+
+
+cdef uint64_t next_boundary(const Head* head, uint64_t timestamp) noexcept nogil:
+    cdef uint64_t bounds[3]
+    cdef uint64_t bound, found = UINT64_MAX
+    cdef const TtlEntry* run
+    cdef size_t i
+    for i in range(head.record.count + DERIVED_ENTRIES if head.lifetime.first_ended else 0):
+        run = &head.record.entries[i]
+        bounds[:] = [run.since, _last_of(run) + 1, run.cut]
+        for bound in bounds:
+            found = bound if timestamp < bound < found else found
+    return found
 
 
 cdef bint is_hidden_total(const Head* head, const Row* rows, size_t size, const Row* row) noexcept nogil:

@@ -1,98 +1,64 @@
 """Hiding and revealing the elements of ended lifetimes; see hidden_writes.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t
+from libc.stdint cimport uint8_t
+from libc.string cimport memset
 
-from everwrite.crdt.change cimport (
-    ELEMENT_TOTAL, PART_ELEMENT, PART_FLOORS, PART_GUARD, Change, Part, part_next, put_clear, put_element_reset,
-    put_floor_list, put_register_end,
-)
+from everwrite.crdt.change cimport ELEMENT_TOTAL, PART_ELEMENT, Change, Part, dot_at, part_next
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.join cimport join_rows, keep_total
-from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits
+from everwrite.crdt.join cimport Seen, has_dot, join_rows, keep_total, seen_covers
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    CREATION_NAME, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING, Element, ElementDot, Head, Row,
-    element_add_dot, element_clear, element_decode, element_encode, element_free, element_has_increments,
-    element_init, element_live, head_count, head_find, rows_find,
+    ARCHIVED_RUN, CREATION_NAME, EMPTY_TAG, HIDDEN_WRITE, KIND_HIDDEN, KIND_LAST, KIND_SET, TAG_AT, Element, ElementDot,
+    Head, Row, element_add_dot, element_clear, element_decode, element_encode, element_free, head_find, rows_find,
 )
-from everwrite.crdt.ttl.lifetimes cimport is_hidden_total, is_hidden_write
-from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.data_type cimport DataType
-from everwrite.keys.deltas cimport put_element
+from everwrite.crdt.ttl.lifetimes cimport is_hidden_total, is_hidden_write, next_boundary
 from everwrite.keys.elements cimport merge_element
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ttl.hidden_elements cimport can_hide, next_hidden, place_of, put_place, seek_hidden
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64_big, put_bytes, put_u8,
-    reader_of, slice_equal, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_slice, empty_slice, put_bytes, put_u8, reader_of, slice_equal, slice_of,
 )
 from everwrite.util.status cimport Status
 
-cdef enum:
-    NAMED_REMOVALS_BYTES = 64 << 10
-
-
-cdef inline bint _can_hide(int kind) noexcept nogil:
-    return KIND_SET <= kind <= KIND_LAST and kind not in (KIND_ENDED, KIND_HIDDEN)
-
-
-cdef class HiddenPart(DataType):
-    """The row of KIND_HIDDEN in the table of kinds."""
-
-    part_of, traits = KIND_STRING, "counters"
-
-    cdef bint name_fits(self, Slice name) noexcept nogil:
-        return name.size and _can_hide(name.data[0]) and element_name_fits(name.data[0], _own_name(name))
-
-    cdef bint is_item(self, Slice name) noexcept nogil:
-        return False
-
-    cdef int64_t footprint(self, const Element* element, Slice name) noexcept nogil:
-        return 1
-
-
-cdef class EndedStatePart(DataType):
-    """The row of KIND_ENDED, whose elements release 0.6 has written. They are never read, and compaction drops them."""
-
-    part_of = KIND_STRING
-
-    cdef bint counts(self, Slice name) noexcept nogil:
-        return False
-
-    cdef bint is_item(self, Slice name) noexcept nogil:
-        return False
-
 
 cdef struct Splitter:
-    # Copies of one element, because storing a side moves the bytes of the other.
-    Buffer name             # in KIND_HIDDEN
-    Buffer shown            # both sides as they were stored
+    const Head* rule
+    const Seen* seen        # instead of a rule: hide the writes that it covers, and that `theirs` lacks
+    Element theirs
+    Buffer name             # of the hidden side
+    Buffer lone_name
+    # Copies of what was stored, because storing one of them moves the bytes of the others.
+    Buffer shown
     Buffer hidden
+    Buffer lone
     Element whole
 
 
-cdef inline Slice _own_name(Slice hidden_name) noexcept nogil:
-    return slice_of(hidden_name.data + 1, hidden_name.size - 1)
+cdef bint has_dependent_writes(int kind) noexcept nogil:
+    return TRAITS[kind].rights or TRAITS[kind].nested
 
 
-cdef inline Dot _lifetime_dot(Slice hidden_name, const ElementDot* write) noexcept nogil:
-    """The dot by which a write belongs to a lifetime. An amount goes with its bounded counter's creation."""
-    if TRAITS[hidden_name.data[0]].rights and hidden_name.size > CREATION_NAME:
-        return Dot(load_u64_big(hidden_name.data + 1), load_u64_big(hidden_name.data + 9))
-    return write.dot
+cdef Dot lifetime_dot(Slice side_name, Dot write) noexcept nogil:
+    return place_of(side_name) if TRAITS[side_name.data[0]].rights and side_name.size > CREATION_NAME else write
 
 
-cdef void _splitter_init(Splitter* splitter) noexcept nogil:
-    buffer_init(&splitter.name)
-    buffer_init(&splitter.shown)
-    buffer_init(&splitter.hidden)
-    element_init(&splitter.whole)
+cdef inline Slice _own_name(Slice side_name) noexcept nogil:
+    return slice_of(side_name.data + 1, side_name.size - 1)
+
+
+cdef void _splitter_init(Splitter* splitter, const Head* rule) noexcept nogil:
+    memset(splitter, 0, sizeof(Splitter))
+    splitter.rule = rule
 
 
 cdef void _splitter_free(Splitter* splitter) noexcept nogil:
     buffer_free(&splitter.name)
+    buffer_free(&splitter.lone_name)
     buffer_free(&splitter.shown)
     buffer_free(&splitter.hidden)
+    buffer_free(&splitter.lone)
+    element_free(&splitter.theirs)
     element_free(&splitter.whole)
 
 
@@ -129,36 +95,86 @@ cdef int _gather_side(Keyspace keys, int kind, Slice name, Buffer* stored, Eleme
     return status or add_side(whole, side)
 
 
-cdef int _store_side(Keyspace keys, const Splitter* splitter, const Head* rule, bint hidden) noexcept nogil:
-    cdef Slice name = buffer_slice(&splitter.name)
-    cdef int kind = name.data[0], status = Status.OK
-    cdef Element* side = &keys.their_element
-    cdef const ElementDot* write
-    cdef const Row* row
-    cdef size_t i
-    element_clear(side)
-    for i in range(splitter.whole.size):
-        write = &splitter.whole.dots[i]
-        if (rule != NULL and is_hidden_write(rule, _lifetime_dot(name, write))) == hidden:
-            status = status or element_add_dot(side, write.dot, write.value, write.yields)
-    for i in range(splitter.whole.row_count):
-        row = &splitter.whole.rows[i]
-        if (rule != NULL and is_hidden_total(rule, splitter.whole.rows, splitter.whole.row_count, row)) == hidden:
-            status = status or _add_row(side, row)
-    keys.encoded.size = 0
-    status = status or element_encode(side, &keys.encoded)
-    cdef Slice stored = buffer_slice(&splitter.hidden if hidden else &splitter.shown)
-    if status or slice_equal(buffer_slice(&keys.encoded), stored):
-        return status
-    kind, name = (<int>KIND_HIDDEN, name) if hidden else (kind, _own_name(name))
-    if (status := keys.load_element(kind, name)) >= 0:
+cdef int _replace(Keyspace keys, int kind, Slice name) noexcept nogil:
+    """Store `their_element` as an element."""
+    cdef int status = keys.load_element(kind, name)
+    if status >= 0:
         notes, keys.notes.wanted = keys.notes.wanted, False     # a move is no conflict
         status, keys.notes.wanted = merge_element(keys, kind, status == 1, NULL), notes
     return min(status, 0)
 
 
-cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name, const Head* rule) noexcept nogil:
-    """Put each write of an element on its side."""
+cdef int _discard(Keyspace keys, Slice name) noexcept nogil:
+    element_clear(&keys.their_element)
+    return _replace(keys, KIND_HIDDEN, name)
+
+
+cdef int _name_lone(Splitter* splitter, Dot place, int tag, Slice name) noexcept nogil:
+    cdef Buffer* into = &splitter.lone_name
+    into.size = 0
+    return put_place(into, HIDDEN_WRITE, place) or put_u8(into, <uint8_t>tag) or put_bytes(into, name.data, name.size)
+
+
+cdef int _store_lone(Keyspace keys, Splitter* splitter, int tag, ElementDot write) noexcept nogil:
+    element_clear(&keys.their_element)
+    cdef int status = _name_lone(splitter, write.dot, tag, _own_name(buffer_slice(&splitter.name)))
+    status = status or element_add_dot(&keys.their_element, write.dot, write.value, write.yields)
+    return status or _replace(keys, KIND_HIDDEN, buffer_slice(&splitter.lone_name))
+
+
+cdef bint _is_hidden(const Splitter* splitter, Dot write) noexcept nogil:
+    if splitter.seen != NULL:
+        return seen_covers(splitter.seen, write) and not has_dot(&splitter.theirs, write)
+    return splitter.rule != NULL and is_hidden_write(splitter.rule, lifetime_dot(buffer_slice(&splitter.name), write))
+
+
+cdef inline bint _is_hidden_row(const Splitter* splitter, const Row* row) noexcept nogil:
+    return splitter.rule != NULL and is_hidden_total(splitter.rule, splitter.whole.rows, splitter.whole.row_count, row)
+
+
+cdef int _store_side(Keyspace keys, const Splitter* splitter, bint hidden) noexcept nogil:
+    cdef Slice name = buffer_slice(&splitter.name)
+    cdef int kind = name.data[0], status = Status.OK
+    cdef Element* side = &keys.their_element
+    cdef ElementDot write
+    cdef size_t i
+    element_clear(side)
+    for write in splitter.whole.dots[: splitter.whole.size if has_dependent_writes(kind) or not hidden else 0]:
+        if _is_hidden(splitter, write.dot) == hidden:
+            status = status or element_add_dot(side, write.dot, write.value, write.yields)
+    for i in range(splitter.whole.row_count):
+        if _is_hidden_row(splitter, &splitter.whole.rows[i]) == hidden:
+            status = status or _add_row(side, &splitter.whole.rows[i])
+    keys.encoded.size = 0
+    status = status or element_encode(side, &keys.encoded)
+    cdef Slice stored = buffer_slice(&splitter.hidden if hidden else &splitter.shown)
+    if status or slice_equal(buffer_slice(&keys.encoded), stored):
+        return status
+    return _replace(keys, KIND_HIDDEN, name) if hidden else _replace(keys, kind, _own_name(name))
+
+
+cdef int _store_lone_elements(Keyspace keys, Splitter* splitter) noexcept nogil:
+    """The hidden writes, and the pointers to the hidden side."""
+    cdef int kind = splitter.name.data[0], status = Status.OK
+    cdef ElementDot write
+    cdef const Row* row
+    cdef size_t i
+    for write in splitter.whole.dots[: splitter.whole.size]:
+        if status or not _is_hidden(splitter, write.dot):
+            continue
+        if has_dependent_writes(kind):
+            write = ElementDot(lifetime_dot(buffer_slice(&splitter.name), write.dot), empty_slice(), False)
+        status = _store_lone(keys, splitter, kind | EMPTY_TAG * has_dependent_writes(kind), write)
+    for i in range(splitter.whole.row_count):
+        row = &splitter.whole.rows[i]
+        if _is_hidden_row(splitter, row):
+            write = ElementDot(Dot(row.origin, row.counter), empty_slice(), False)
+            status = status or _store_lone(keys, splitter, kind | EMPTY_TAG, write)
+    return status
+
+
+cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name, bint with_lone=False) noexcept nogil:
+    """Put each write of an element where it belongs. `with_lone`: also the one that `lone_name` names."""
     splitter.name.size = 0
     if put_u8(&splitter.name, <uint8_t>kind) or put_bytes(&splitter.name, name.data, name.size):
         return Status.ERR_MEMORY
@@ -166,37 +182,64 @@ cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name,
     element_clear(&splitter.whole)
     cdef int status = _gather_side(keys, kind, _own_name(name), &splitter.shown, &splitter.whole)
     status = status or _gather_side(keys, KIND_HIDDEN, name, &splitter.hidden, &splitter.whole)
-    return status or _store_side(keys, splitter, rule, True) or _store_side(keys, splitter, rule, False)
+    if with_lone:
+        name = buffer_slice(&splitter.lone_name)
+        status = status or _gather_side(keys, KIND_HIDDEN, name, &splitter.lone, &splitter.whole)
+        status = status or _discard(keys, name)
+    status = status or _store_lone_elements(keys, splitter)
+    return status or _store_side(keys, splitter, True) or _store_side(keys, splitter, False)
 
 
-cdef int _split_kind(Keyspace keys, int kind, const Head* rule) noexcept nogil:
+cdef int _split_kinds(Keyspace keys, int kinds, const Head* rule) noexcept nogil:
+    """Walk the shown sides or, without a rule, the hidden ones."""
     cdef Splitter splitter
     cdef Walk walk
     cdef Slice name
-    if head_find(&keys.head, kind) == NULL:
-        return Status.OK
-    _splitter_init(&splitter)
-    cdef int status = keys.walk_elements(kind, &walk)
-    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
-        if kind == KIND_HIDDEN:
-            status = _split_element(keys, &splitter, name.data[0], _own_name(name), rule)
-        else:
-            status = _split_element(keys, &splitter, kind, name, rule)
-    walk_free(&walk, keys.lsm)
+    cdef int kind, walked, status = Status.OK
+    _splitter_init(&splitter, rule)
+    for kind in range(KIND_SET, KIND_LAST + 1):
+        walked = KIND_HIDDEN if rule == NULL else kind
+        if status or not (kinds >> kind & 1 and can_hide(kind)) or head_find(&keys.head, walked) == NULL:
+            continue
+        status = keys.walk_elements(walked, &walk) or (Status.OK if rule else seek_hidden(&walk, kind, Dot(0, 0)))
+        while status >= 0 and (
+            status := walk_next(&walk, keys.lsm, &name) if rule else next_hidden(keys, &walk, kind, &name)
+        ) > 0:
+            status = _split_element(keys, &splitter, kind, name if rule else _own_name(name))
+        walk_free(&walk, keys.lsm)
     _splitter_free(&splitter)
     return status
 
 
 cdef int hide_writes(Keyspace keys, const Head* rule) noexcept nogil:
-    cdef int kind, status = Status.OK
-    for kind in range(KIND_SET, KIND_LAST + 1 if rule.lifetime.first_ended else KIND_SET):
-        if _can_hide(kind):
-            status = status or _split_kind(keys, kind, rule)
-    return status
+    return _split_kinds(keys, -1 if rule.lifetime.first_ended else 0, rule)
+
+
+cdef int reveal_sides(Keyspace keys, int kinds) noexcept nogil:
+    return _split_kinds(keys, kinds, NULL)
 
 
 cdef int reveal_writes(Keyspace keys, const Head* rule) noexcept nogil:
-    return _split_kind(keys, KIND_HIDDEN, rule)
+    cdef Splitter splitter
+    cdef Walk walk
+    cdef Slice name, own
+    cdef Dot place
+    cdef int tag
+    if head_find(&keys.head, KIND_HIDDEN) == NULL:
+        return Status.OK
+    _splitter_init(&splitter, rule)
+    cdef int status = keys.walk_elements(KIND_HIDDEN, &walk) or seek_hidden(&walk, HIDDEN_WRITE, Dot(0, 0))
+    while status >= 0 and (status := next_hidden(keys, &walk, HIDDEN_WRITE, &name)) > 0:
+        place, tag, own = place_of(name), name.data[TAG_AT], slice_of(name.data + TAG_AT + 1, name.size - TAG_AT - 1)
+        if rule != NULL and is_hidden_write(rule, place):
+            status = seek_hidden(&walk, HIDDEN_WRITE, Dot(place.origin, next_boundary(rule, place.timestamp)))
+        else:
+            status = _name_lone(&splitter, place, tag, own)
+            status = status or (_discard(keys, buffer_slice(&splitter.lone_name)) if tag & EMPTY_TAG else Status.OK)
+            status = status or _split_element(keys, &splitter, tag & ~EMPTY_TAG, own, tag < EMPTY_TAG)
+    walk_free(&walk, keys.lsm)
+    _splitter_free(&splitter)
+    return status
 
 
 cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint only_joined) noexcept nogil:
@@ -204,74 +247,56 @@ cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint
     cdef Splitter splitter
     cdef Part part
     cdef int status = Status.OK
-    _splitter_init(&splitter)
+    cdef size_t i
+    _splitter_init(&splitter, rule)
     while status == Status.OK and part_next(&r, &part) == 1:
-        if part.tag != PART_ELEMENT:
+        if part.tag != PART_ELEMENT or part.kind == KIND_HIDDEN:
             continue
+        # The part removes what it names, which may be the writes of many lifetimes.
+        for i in range(part.dot_count if rule == NULL else 0):
+            status = status or _name_lone(&splitter, dot_at(part.dots, i), part.kind, part.name)
+            status = status or _discard(keys, buffer_slice(&splitter.lone_name))
         if part.dot_count or part.floor_count or part.flags & ELEMENT_TOTAL or not only_joined:
-            status = _split_element(keys, &splitter, part.kind, part.name, rule)
+            status = status or _split_element(keys, &splitter, part.kind, part.name)
     _splitter_free(&splitter)
     return status
 
 
-cdef int put_hidden_string(Keyspace keys, bint with_register) noexcept nogil:
-    cdef const Head* head = &keys.head
-    cdef Row row
+cdef int align_element(Keyspace keys, int kind, Slice name, Slice theirs, const Seen* seen) noexcept nogil:
+    cdef Splitter splitter
     cdef size_t i
-    cdef int status = put_register_end(&keys.delta, head) if with_register and head.hides_register else Status.OK
-    for i in range(head.size):
-        if head.rows[i].is_hidden:
-            row = head.rows[i]
-            row.is_hidden = False
-            status = status or put_u8(&keys.delta, PART_FLOORS) or put_floor_list(&keys.delta, &row, 1)
+    _splitter_init(&splitter, NULL)
+    cdef int status = element_decode(&splitter.theirs, theirs) if theirs.size else Status.OK
+    for i in range(splitter.theirs.size):
+        status = status or _name_lone(&splitter, splitter.theirs.dots[i].dot, kind, name)
+        status = status or keys.load_element(KIND_HIDDEN, buffer_slice(&splitter.lone_name))
+        status = _split_element(keys, &splitter, kind, name, True) if status > 0 else status
+    # The join of KIND_HIDDEN comes later, and removes those that the state does not have there either.
+    if head_find(&keys.theirs, KIND_HIDDEN) != NULL:
+        splitter.seen = seen
+        status = status or _split_element(keys, &splitter, kind, name)
+    _splitter_free(&splitter)
     return status
 
 
-cdef bint _keep_cut_writes(const Head* head, Element* element, Slice name) noexcept nogil:
-    """Leave in a hidden element only the writes and live totals before their run's cut. Returns whether any is."""
-    cdef size_t i, kept = 0
-    for i in range(element.size):
-        if is_hidden_write(head, _lifetime_dot(name, &element.dots[i])):
-            element.dots[kept] = element.dots[i]
-            kept += 1
-    element.size = kept
-    for i in range(element.row_count):
-        element.rows[i].is_hidden = not is_hidden_total(head, element.rows, element.row_count, &element.rows[i])
-    return element_live(element)
-
-
-cdef int _put_hidden_elements(Keyspace keys, bint by_name) noexcept nogil:
-    cdef size_t bytes_max = keys.delta.size + NAMED_REMOVALS_BYTES
+cdef int clear_hidden(Keyspace keys, int kinds, const Seen* seen) noexcept nogil:
+    cdef bint takes_all = kinds == 1 << KIND_HIDDEN
     cdef Walk walk
     cdef Slice name
-    if not head_count(&keys.head, KIND_HIDDEN):
-        return 0
-    cdef int status = keys.walk_elements(KIND_HIDDEN, &walk)
-    walk.now_ms = live_elements_view(KIND_HIDDEN)
-    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
-        if by_name and keys.delta.size > bytes_max:
-            break
-        status = walk_element(&walk, keys.lsm, &keys.element)
-        if status == Status.OK and by_name and _keep_cut_writes(&keys.head, &keys.element, name):
-            status = put_element(keys, name.data[0], _own_name(name), 0, empty_slice(), 0, True)
-        elif status == Status.OK and not by_name and element_has_increments(&keys.element):
-            status = put_element_reset(&keys.delta, name.data[0], _own_name(name), &keys.element)
+    cdef Dot upto
+    cdef size_t i
+    cdef int area, tag, status = keys.walk_elements(KIND_HIDDEN, &walk)
+    for area in range(ARCHIVED_RUN if takes_all else HIDDEN_WRITE, HIDDEN_WRITE + 1):
+        for i in range(seen.dot_count):
+            upto = dot_at(seen.dots, i)
+            status = min(status, 0) or seek_hidden(&walk, area, Dot(upto.origin, 0))
+            while status >= 0 and (status := next_hidden(keys, &walk, area, &name)) > 0:
+                if place_of(name).origin != upto.origin or place_of(name).timestamp > upto.timestamp:
+                    break
+                tag = name.data[TAG_AT]
+                if area == ARCHIVED_RUN or (tag < EMPTY_TAG and (takes_all or kinds >> tag & 1)):
+                    element_clear(&keys.their_element)
+                    status = min(keys.load_element(KIND_HIDDEN, name), 0)
+                    status = status or merge_element(keys, KIND_HIDDEN, True, seen)
     walk_free(&walk, keys.lsm)
-    return status
-
-
-cdef inline int _spare_own_writes(Keyspace keys) noexcept nogil:
-    """A guard without dots. The removals behind it leave what the change itself has written."""
-    return put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 0)
-
-
-cdef int put_cut_elements(Keyspace keys, bint follows_writes) noexcept nogil:
-    return (_spare_own_writes(keys) if follows_writes else Status.OK) or _put_hidden_elements(keys, True)
-
-
-cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil:
-    cdef int status = put_hidden_string(keys, with_register)
-    if status or not head_count(&keys.head, KIND_HIDDEN):
-        return status
-    status = _spare_own_writes(keys) or _put_hidden_elements(keys, False)
-    return status or put_clear(&keys.delta, 1 << KIND_HIDDEN, &keys.head, keys.background())
+    return min(status, 0)

@@ -11,8 +11,8 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.kind_traits cimport TRAITS, element_counts
 from everwrite.crdt.state cimport (
-    KIND_STRING, ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_TICK, ROLE_TTL, SPACE_USER, TTL_EVICTED,
-    YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_count, head_deadline, head_evicted, head_hides_writes,
+    KIND_HIDDEN, KIND_STRING, ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_TICK, ROLE_TTL, SPACE_USER,
+    TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_count, head_deadline, head_evicted, head_hides_writes,
     head_is_fold, head_kind, register_deadline, rows_find,
 )
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, has_ttl_entry_of
@@ -23,16 +23,18 @@ from everwrite.crdt.ttl.lifetimes cimport (
 from everwrite.keys.conflicts cimport kinds_alive
 from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.hidden_writes cimport put_cut_elements, put_hidden_removals, put_hidden_string
+from everwrite.keys.ttl.hidden_removals cimport put_cut_elements, put_hidden_removals, put_hidden_string
 from everwrite.keys.ttl.record_edits cimport (
-    RecordEdit, add_entry, begin_edit, drop_unused_entries, is_stable_dot, end_edit, replace_all, seal_runs,
+    RecordEdit, add_entry, begin_edit, drop_unused_entries, end_edit, has_unstable_drop, is_stable_dot, replace_all,
 )
+from everwrite.keys.ttl.sealed_runs cimport put_ended_runs, seal_runs
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, reader_of, slice_equal
 from everwrite.util.status cimport Status
 
 cdef enum:
     EXPIRY_PART_BYTES = 9
     EMPTYING_REMOVALS_MAX = 64  # a change with more does not count as emptying the key
+    FEW_HIDDEN = 1000           # elements, which the removal of an expired key takes in its one step
 
 
 cdef struct Intent:
@@ -174,7 +176,7 @@ cdef bint _is_settled(Keyspace keys) noexcept nogil:
     for i in range(head.record.count + DERIVED_ENTRIES):
         if head.record.entries[i].role >= ROLE_RUN and not is_stable_dot(keys, head.record.entries[i].life):
             return False
-    return not (head.lifetime.has_ended_run or head_hides_writes(head))
+    return not (head.lifetime.has_ended_run or head_hides_writes(head) or has_unstable_drop(keys))
 
 
 cdef bint _has_unstable_updates(Keyspace keys, uint64_t late) noexcept nogil:
@@ -471,7 +473,7 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
     cdef bint is_recent, has_live_run = False
     cdef size_t i
     upto_ms = min(upto_ms, head.lifetime.hidden_upto)
-    if keys.expired or not 0 < head.lifetime.first_ended <= upto_ms:
+    if not 0 < head.lifetime.first_ended <= upto_ms or (keys.expired and head_count(head, KIND_HIDDEN) < FEW_HIDDEN):
         return 0
     cdef int status = _begin_change(keys, &edit)
     cdef size_t empty = keys.delta.size
@@ -482,7 +484,7 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
             head.record.entries[i].cut = cut_of_run(head, &head.record.entries[i], upto_ms)
     hide_string(head)
     edit.actions, edit.has_moved_cuts = DROPS_HIDDEN, True
-    status = put_hidden_string(keys, True) or put_cut_elements(keys, False)
+    status = put_hidden_string(keys, True) or put_cut_elements(keys) or put_ended_runs(keys, upto_ms)
     edit.status = min(status, 0)
     if status == 0:
         for i in range(head.record.count):
@@ -493,6 +495,8 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
             has_live_run |= run.has_content and not run.is_replaced
         edit.ends_content, edit.ends_register = head.lifetime.ends <= upto_ms, head.hides_register
         edit.forgets_upto, edit.summarizes_all = upto_ms, not (has_live_run or _has_set_value(head))
+        if has_other_writers(keys, keys.loaded_key()) and keys.delta.size > empty:
+            add_entry(keys, &edit, ROLE_TICK, edit.dot, 0).since = edit.dot.timestamp
         drop_unused_entries(keys, &edit)
     status = end_edit(keys, &edit, keys.delta.size > empty)
     return status if status or keys.delta.size == empty else delta_end(keys) or 1

@@ -34,7 +34,8 @@ cdef inline bint is_stable_dot(Keyspace keys, Dot dot) noexcept nogil:
 cdef int begin_edit(Keyspace keys, RecordEdit* edit, Dot dot) noexcept nogil
 cdef TtlEntry* add_entry(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t until) noexcept nogil
 cdef void replace_all(Keyspace keys, int roles) noexcept nogil
-# Merge the origin's ended runs of a role that no other store is likely to renew. Nothing restores their writes.
-cdef void seal_runs(Keyspace keys, RecordEdit* edit, int role) noexcept nogil
+# Whether a member may still hide writes that this store has removed. Until none does, changes name each entry and
+# lifetime that they mean: one that overtook the removal would otherwise reveal those writes.
+cdef bint has_unstable_drop(Keyspace keys) noexcept nogil
 cdef void drop_unused_entries(Keyspace keys, RecordEdit* edit) noexcept nogil
 cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept nogil

@@ -1,28 +1,27 @@
 """Editing a lifetime record; see record_edits.pxd."""
 
-from libc.stdint cimport UINT64_MAX, int64_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
-    ROLE_CLAIM, ROLE_EVICTION, ROLE_RUN, ROLE_SEALED_RUN, ROLE_SUMMARY, ROLE_TICK, Head, LifetimeRecord, TtlEntry,
+    ROLE_CLAIM, ROLE_EVICTION, ROLE_RUN, ROLE_SUMMARY, ROLE_TICK, Head, LifetimeRecord, TtlEntry,
 )
 from everwrite.crdt.ttl.entries cimport (
-    DERIVED_ENTRIES, MAY_COALESCE, REPLACES_OWN, REPLACES_OWN_RUNS, REPLACES_OWN_TTLS, put_lifetime_part,
-    reserve_ttl_entry, ttl_entry,
+    DROPS_HIDDEN, MAY_COALESCE, REPLACES_OWN, REPLACES_OWN_RUNS, REPLACES_OWN_TTLS, RESTORED_SLOT, is_sealed,
+    put_lifetime_part, reserve_ttl_entry, ttl_entry,
 )
 from everwrite.crdt.ttl.lifetimes cimport (
-    has_value, is_same_life, is_same_store, is_ttl_of, remaining_run, resolve_deadlines, resolve_lifetime, timestamp_at,
+    has_value, is_same_life, is_ttl_of, remaining_run, resolve_deadlines, resolve_lifetime,
 )
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.hidden_writes cimport put_cut_elements
+from everwrite.keys.ttl.sealed_runs cimport put_run_removal
 from everwrite.util.coding cimport buffer_slice
 from everwrite.util.status cimport Status
 
 cdef enum:
-    SUMMARIES_MAX = 8   # of an origin, for one creator
-    REPORT_MS = 5000    # until another store reports that a key has expired, at most
+    SUMMARIES_MAX = 12   # of an origin, for one creator
 
 
 cdef int begin_edit(Keyspace keys, RecordEdit* edit, Dot dot) noexcept nogil:
@@ -53,63 +52,21 @@ cdef void replace_all(Keyspace keys, int roles) noexcept nogil:
         keys.head.record.entries[i].is_replaced |= roles >> keys.head.record.entries[i].role & 1
 
 
-cdef inline bint _may_be_missed(Keyspace keys, const TtlEntry* ttl) noexcept nogil:
-    """Whether a concurrent write of the lifetime may not have seen this TTL, so that its run cannot stand in."""
-    return dot_compare(ttl.life, ttl.dot) != 0 and not is_stable_dot(keys, ttl.dot)
+cdef inline bint _is_drop(const TtlEntry* entry) noexcept nogil:
+    return entry.role == ROLE_TICK and entry.since != 0
 
 
-cdef inline bint _is_own_ended(const RecordEdit* edit, const TtlEntry* run, int role) noexcept nogil:
-    return run.dot.origin == edit.dot.origin and run.deadline <= edit.now_ms and not run.is_replaced and (
-        run.role == role or (run.role == ROLE_SEALED_RUN and role == ROLE_RUN)
-    )
-
-
-cdef bint _may_be_renewed(Keyspace keys, const RecordEdit* edit, const TtlEntry* run) noexcept nogil:
-    """Whether another store, which may be cut off, can have seen it live. A linked one reports when a key expires."""
-    cdef uint64_t previous_end = 0
-    cdef const TtlEntry* other
-    cdef Dot heard
+cdef bint has_unstable_drop(Keyspace keys) noexcept nogil:
     cdef size_t i
     for i in range(keys.head.record.count):
-        other = &keys.head.record.entries[i]
-        if _is_own_ended(edit, other, run.role) and max(other.since, other.upto) < run.since:
-            previous_end = max(previous_end, timestamp_at(other.deadline))
-    for i in range(keys.applied.size if run.life.timestamp else 0):
-        heard = keys.applied.dots[i]
-        if previous_end <= heard.timestamp + timestamp_at(REPORT_MS) and heard.timestamp < timestamp_at(run.deadline):
-            if not is_same_store(heard.origin, keys.own_origin):
-                return True
+        if _is_drop(&keys.head.record.entries[i]) and not is_stable_dot(keys, keys.head.record.entries[i].dot):
+            return True
     return False
 
 
-cdef void seal_runs(Keyspace keys, RecordEdit* edit, int role) noexcept nogil:
-    cdef Head* head = &keys.head
-    cdef uint64_t first = UINT64_MAX, last = 0
-    cdef bint is_sealed, has_work = False
-    cdef TtlEntry* run
-    cdef size_t i
-    for i in range(head.record.count):
-        run = &head.record.entries[i]
-        if _is_own_ended(edit, run, role):
-            first, last = min(first, run.since), max(last, run.since)
-    for i in range(head.record.count + DERIVED_ENTRIES if first < last else 0):
-        run = &head.record.entries[i]
-        is_sealed = i < head.record.count and _is_own_ended(edit, run, role) and first < run.since < last
-        run.cut = UINT64_MAX if is_sealed and not _may_be_renewed(keys, edit, run) else 0
-        has_work, edit.has_moved_cuts = has_work or (run.cut and run.life.timestamp), True
-    if not has_work:
-        return
-    cdef TtlEntry* sealed = add_entry(keys, edit, ROLE_CLAIM if role == ROLE_CLAIM else ROLE_SEALED_RUN, Dot(0, 0), 0)
-    sealed.since = UINT64_MAX
-    for i in range(head.record.count):
-        run = &head.record.entries[i]
-        if run.cut:
-            sealed.since, sealed.until = min(sealed.since, run.since), max(sealed.until, run.deadline)
-            sealed.upto = max(sealed.upto, run.dot.timestamp if run.role == ROLE_RUN else run.upto)
-            run.is_replaced = True
-    # Or a field that every lifetime writes would keep all its values during an outage.
-    if role == ROLE_RUN and head.lifetime.first_ended:
-        edit.status = edit.status or min(put_cut_elements(keys, True), 0)
+cdef inline bint _may_be_missed(Keyspace keys, const TtlEntry* ttl) noexcept nogil:
+    """Whether a concurrent write of the lifetime may not have seen this TTL, so that its run cannot stand in."""
+    return dot_compare(ttl.life, ttl.dot) != 0 and not is_stable_dot(keys, ttl.dot)
 
 
 cdef bint _is_used(Keyspace keys, const RecordEdit* edit, const TtlEntry* ttl) noexcept nogil:
@@ -129,7 +86,7 @@ cdef void _summarize(Keyspace keys, RecordEdit* edit, TtlEntry* ttl) noexcept no
     """Replace an unused TTL, unless it is its origin's newest one for a lifetime of that creator."""
     cdef bint is_older = edit.summarizes_all
     cdef TtlEntry* other
-    cdef size_t i, summaries = 0
+    cdef size_t i, summaries = 0, spared = 0
     for i in range(keys.head.record.count):
         other = &keys.head.record.entries[i]
         if other.dot.origin == edit.dot.origin and other.life.origin == ttl.life.origin and not other.is_replaced:
@@ -143,6 +100,8 @@ cdef void _summarize(Keyspace keys, RecordEdit* edit, TtlEntry* ttl) noexcept no
     for i in range(keys.head.record.count if summaries >= SUMMARIES_MAX else 0):
         other = &keys.head.record.entries[i]
         if other.role == ROLE_SUMMARY and other.dot.origin == edit.dot.origin and other.life.origin == ttl.life.origin:
+            if (spared := spared + 1) <= SUMMARIES_MAX // 2:
+                continue    # a store that was cut off has seen one of the oldest lifetimes
             summary.since, summary.until = min(summary.since, other.since), max(summary.until, other.until)
             summary.life.timestamp, other.is_replaced = max(summary.life.timestamp, other.life.timestamp), True
 
@@ -220,7 +179,8 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
     cdef Head* head = &keys.head
     cdef LifetimeRecord held = head.record
     cdef int own = 0, kept = 0, action, actions = edit.actions
-    cdef uint64_t stable = 0 if actions & MAY_COALESCE else edit.stable
+    cdef bint names_all = has_unstable_drop(keys) and not actions & DROPS_HIDDEN
+    cdef uint64_t stable = 0 if actions & MAY_COALESCE or names_all else edit.stable
     cdef bint replaces = False
     cdef TtlEntry* entry
     cdef size_t i
@@ -228,25 +188,29 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
     for i in range(held.count):
         entry = &held.entries[i]
         entry.is_replaced &= edit.names_others or entry.dot.origin == edit.dot.origin or is_stable_dot(keys, entry.dot)
+        entry.is_replaced &= not (names_all and _is_drop(entry))
         replaces |= entry.is_replaced
         if not entry.is_replaced:
             stable = min(stable, entry.dot.timestamp - 1)
         if entry.dot.origin == edit.dot.origin and i < head.record.count:
             action = REPLACES_OWN_RUNS if entry.role >= ROLE_RUN else REPLACES_OWN_TTLS
             own, kept = own | action * entry.is_replaced, kept | action * (not entry.is_replaced)
-    actions |= (REPLACES_OWN if stable else own) & ~kept
+    actions |= (REPLACES_OWN if stable else own * (not names_all)) & ~kept
     if replaces and keys.theirs.record.count:
         actions &= ~MAY_COALESCE
-    if edit.stable and edit.names_others and not actions & MAY_COALESCE and (replaces or keys.theirs.record.count):
-        _name_origins(keys, edit)
+    if edit.stable and edit.names_others and not (actions & MAY_COALESCE or names_all):
+        if replaces or keys.theirs.record.count:
+            _name_origins(keys, edit)
     # It names only what nothing else replaces.
     for i in range(head.record.count):
         entry = &held.entries[i]
         action = REPLACES_OWN_RUNS if entry.role >= ROLE_RUN else REPLACES_OWN_TTLS
-        if (entry.dot.origin == edit.dot.origin and actions & action) or _is_renewed_run(keys, entry) or (
+        if entry.slot == RESTORED_SLOT and entry.is_replaced:
+            edit.status, entry.is_replaced = edit.status or put_run_removal(keys, entry), False
+        elif (entry.dot.origin == edit.dot.origin and actions & action) or _is_renewed_run(keys, entry) or (
             entry.dot.timestamp <= stable and is_stable_dot(keys, entry.dot)
         ):
-            entry.is_replaced = False
+            entry.is_replaced &= is_sealed(entry)
     if edit.status == Status.OK and (replaces or keys.theirs.record.count or even_if_empty):
         edit.status = put_lifetime_part(&keys.delta, actions, edit.dot, stable, &held, &keys.theirs.record)
     for i in range(head.record.count + 1):

@@ -7,7 +7,7 @@ from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_CLEAR, Change, Part, 
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
 from everwrite.crdt.state cimport (
-    KIND_HIDDEN, KIND_LAST, KIND_STRING, SHOWN_KINDS, head_context_dict, head_decode, head_find,
+    ELEMENT_KINDS, KIND_HIDDEN, KIND_LAST, KIND_STRING, head_context_dict, head_decode, head_find,
 )
 from everwrite.keys.changes.change_log cimport ChangeLog, ClockBound
 from everwrite.keys.delete_wins cimport forget_stable_delete
@@ -18,7 +18,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.packing cimport choose_packing, own_pack
 from everwrite.keys.swept cimport offer_sweep, withdraw_sweep
-from everwrite.keys.ttl.hidden_writes cimport reveal_writes
+from everwrite.keys.ttl.hidden_writes cimport reveal_sides
 from everwrite.replica.log.frame_iterator cimport LogFrame, next_change, open_frame
 from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.receiving.watched_lsm cimport WatchedLsm
@@ -165,10 +165,10 @@ cdef class ShadowKey:
         cdef Keyspace shadow = self.shadow
         cdef int status
         if self.kind <= KIND_STRING:
-            check(reveal_writes(shadow, NULL))
+            check(reveal_sides(shadow, ELEMENT_KINDS))
         while self.kind < KIND_LAST:
             self.kind += 1
-            if SHOWN_KINDS >> self.kind & 1 and (
+            if ELEMENT_KINDS >> self.kind & 1 and (
                 head_find(&shadow.head, self.kind) != NULL or head_find(&shadow.theirs, self.kind) != NULL
             ):
                 check(finish_clear(shadow, self.kind))

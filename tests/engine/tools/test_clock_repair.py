@@ -337,6 +337,28 @@ def test_a_future_write_after_a_delete_does_not_get_the_ttl_that_it_has_missed()
     assert third.ttl(b"k") is None
 
 
+def test_a_renewal_restores_a_lifetime_that_was_sealed_under_the_wrong_clock():
+    store, peer = open_store(1, now_ms=NOW_MS - 50_000), open_store(2, now_ms=NOW_MS - 50_000)
+    peer[b"met"] = b""
+    exchange(store, peer)
+    for number in range(8):
+        store.set_time(NOW_MS - 50_000 + 2000 * number + HOURS_MS * (number > 2))
+        store.map(b"k")[b"field"] = b"%d" % number
+        store.map(b"k").increment(b"hits %d" % number, 1)
+        store.expire(b"k", 1)
+        if number == 2:
+            peer.set_time(store.wall_ms())
+            send_changes(store, peer)
+            peer.persist(b"k")
+    (store,) = repaired(store)
+    peer.set_time(LATER_MS)
+    exchange(store, peer)
+    assert_converged(store, peer)
+    store.set_time(LATER_MS + 5000)
+    store.reap_expired()
+    assert dict(store.map(b"k")) == {b"field": b"2", b"hits 2": b"1"}
+
+
 @pytest.mark.parametrize("ends_ahead", [False, True])
 def test_a_large_ended_lifetime_can_still_be_extended(ends_ahead: bool) -> None:
     store, peer = open_store(1, now_ms=NOW_MS - 5000), open_store(2, now_ms=NOW_MS - 5000)

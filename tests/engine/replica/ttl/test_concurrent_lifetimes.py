@@ -6,7 +6,7 @@ from everwrite.api.database import open_database
 from everwrite.bindings import access, discarded
 from tests.engine.replica.ttl.test_expiry import alone, every_path, every_type
 from tests.engine.replica.ttl.test_hidden_writes import FILLER
-from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, head_bytes, resync, sharing
 from tests.support import native
 from tests.support.stores import collect_garbage, exchange, replayed, send_changes
 
@@ -193,14 +193,14 @@ def reset(db, _):
 
 @pytest.mark.parametrize("cycle", [window, refill, reset])
 @pytest.mark.parametrize("order", ["a", "ab", "aab"])
-def test_a_key_does_not_grow_with_its_lifetimes_while_a_store_is_away(cycle, order):
+def test_a_head_does_not_grow_with_its_lifetimes_while_a_store_is_away(cycle, order):
     a, b, _ = sharing(3, keys=())
     sizes = []
     for number in range(120):
         at(20 * number, a, b)
         cycle(a if order[number % len(order)] == "a" else b, number)
         exchange(a, b)
-        sizes.append(len(a.key_state(STATE)))
+        sizes.append(head_bytes(a))
     assert max(sizes[60:]) < max(sizes[:60]) + 50
 
 
@@ -261,6 +261,22 @@ def test_a_permanent_write_outlasts_the_ttls_before_and_after_it(deliver, cycles
     deliver(a, b)
     deliver(b, a)
     assert [(members(db), db.ttl(KEY)) for db in (a, b)] == [({b"permanent"}, None)] * 2
+
+
+@pytest.mark.parametrize("cycles", [3, 30])
+def test_a_write_that_has_missed_the_first_ttl_of_an_outage_ends_with_it(deliver, cycles):
+    a, b = stores = sharing(2, keys=())
+    for number in range(cycles):
+        at(20 * number, *stores)
+        a.set(KEY).add(b"member")
+        if number == 0:
+            exchange(a, b)
+            b.set(KEY).add(b"in time")
+        a.expire(KEY, 10)
+        a.set(KEY).remove(b"member")
+    at(1000, *stores)
+    deliver(a, b)
+    assert_collected_alike(stores, members, set())
 
 
 @pytest.mark.parametrize("lags", [False, True])

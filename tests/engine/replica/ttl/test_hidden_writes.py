@@ -112,10 +112,11 @@ def test_a_large_state_is_collected_once_it_is_stable():
     assert a.verify().ok
 
 
-def test_large_states_do_not_grow_with_the_lifetimes():
+def test_a_lifetime_does_not_store_the_earlier_ones_again():
     _, b = sharing(2, FILLER)
     for window in range(1, 20):
+        before = b.stats()["memtable_bytes"]
         at(20 * window, b)
         b.set(KEY).add(*FILLER)
         b.expire(KEY, 10)
-    assert len(b.key_state(STATE)) < 7 * sum(map(len, FILLER))
+        assert b.stats()["memtable_bytes"] - before < 7 * sum(map(len, FILLER))

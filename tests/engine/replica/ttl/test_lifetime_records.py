@@ -47,6 +47,12 @@ def sharing(count, members=(b"old",), keys=(KEY,), **options):
     return stores
 
 
+def head_bytes(db):
+    """The size of the head, which every update of the key reads and writes. A state begins with it."""
+    low, high = db.key_state(STATE)[27 + len(STATE) :][:2]
+    return low if low < 128 else low - 128 + 128 * high
+
+
 def resync(sender, receiver):
     for batch in sender.resync_batches(receiver.applied):
         receiver.apply(batch)
@@ -337,8 +343,8 @@ def test_a_record_does_not_grow_with_the_lifetimes():
         at(20 * window, b)
         b.set(KEY).add(b"x")
         b.expire(KEY, 10)
-        sizes.append(len(b.key_state(STATE)))
-    assert max(sizes) < 1500
+        sizes.append(head_bytes(b))
+    assert max(sizes[25:]) < max(sizes[:25]) + 50 < 1500
 
 
 @pytest.mark.parametrize("finalized", [False, True])

@@ -1,0 +1,91 @@
+"""Removing the writes of ended lifetimes; see hidden_removals.pxd."""
+
+from everwrite.crdt.change cimport (
+    PART_FLOORS, PART_GUARD, put_clear, put_element_reset, put_floor_list, put_register_end,
+)
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport (
+    ARCHIVED_RUN, EMPTY_TAG, HIDDEN_WRITE, KIND_HIDDEN, TAG_AT, Element, Head, Row, element_has_increments,
+    element_live, head_count,
+)
+from everwrite.crdt.ttl.lifetimes cimport is_hidden_total, is_hidden_write, next_boundary
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.deltas cimport put_element
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ttl.hidden_elements cimport next_hidden, place_of, seek_hidden
+from everwrite.keys.ttl.hidden_writes cimport lifetime_dot
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport Slice, empty_slice, put_u8, slice_of
+from everwrite.util.status cimport Status
+
+
+cdef int put_hidden_string(Keyspace keys, bint with_register) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef Row row
+    cdef size_t i
+    cdef int status = put_register_end(&keys.delta, head) if with_register and head.hides_register else Status.OK
+    for i in range(head.size):
+        if head.rows[i].is_hidden:
+            row = head.rows[i]
+            row.is_hidden = False
+            status = status or put_u8(&keys.delta, PART_FLOORS) or put_floor_list(&keys.delta, &row, 1)
+    return status
+
+
+cdef bint _keep_cut_writes(const Head* head, Element* element, Slice name) noexcept nogil:
+    """Leave in a hidden element only the writes and live totals before their run's cut. Returns whether any is."""
+    cdef size_t i, kept = 0
+    for i in range(element.size):
+        if is_hidden_write(head, lifetime_dot(name, element.dots[i].dot)):
+            element.dots[kept] = element.dots[i]
+            kept += 1
+    element.size = kept
+    for i in range(element.row_count):
+        element.rows[i].is_hidden = not is_hidden_total(head, element.rows, element.row_count, &element.rows[i])
+    return element_live(element)
+
+
+cdef int _put_sides(Keyspace keys, size_t bytes_max) noexcept nogil:
+    """The removals of what is cut, or with `bytes_max` 0 the resets of all increments. 1 if some are left."""
+    cdef Walk walk
+    cdef Slice name, own
+    cdef int status = keys.walk_elements(KIND_HIDDEN, &walk)
+    walk.now_ms = live_elements_view(KIND_HIDDEN)
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        if name.data[0] >= ARCHIVED_RUN or 0 < bytes_max < keys.delta.size:
+            status = name.data[0] < ARCHIVED_RUN
+            break
+        status, own = walk_element(&walk, keys.lsm, &keys.element), slice_of(name.data + 1, name.size - 1)
+        if status == Status.OK and bytes_max and _keep_cut_writes(&keys.head, &keys.element, name):
+            status = put_element(keys, name.data[0], own, 0, empty_slice(), 0, True)
+        elif status == Status.OK and not bytes_max and element_has_increments(&keys.element):
+            status = put_element_reset(&keys.delta, name.data[0], own, &keys.element)
+    walk_free(&walk, keys.lsm)
+    return status
+
+
+cdef int put_cut_elements(Keyspace keys) noexcept nogil:
+    cdef size_t limit = keys.delta.size + NAMED_REMOVALS_BYTES
+    cdef Walk walk
+    cdef Slice name, own
+    cdef Dot place
+    cdef int status = keys.walk_elements(KIND_HIDDEN, &walk) or seek_hidden(&walk, HIDDEN_WRITE, Dot(0, 0))
+    while status >= 0 and (status := next_hidden(keys, &walk, HIDDEN_WRITE, &name)) > 0 and keys.delta.size <= limit:
+        place, own = place_of(name), slice_of(name.data + TAG_AT + 1, name.size - TAG_AT - 1)
+        if not is_hidden_write(&keys.head, place):
+            status = seek_hidden(&walk, HIDDEN_WRITE, Dot(place.origin, next_boundary(&keys.head, place.timestamp)))
+        elif name.data[TAG_AT] < EMPTY_TAG:
+            status = walk_element(&walk, keys.lsm, &keys.element)
+            status = status or put_element(keys, name.data[TAG_AT], own, 0, empty_slice(), 0, True)
+    walk_free(&walk, keys.lsm)
+    return status or _put_sides(keys, limit)
+
+
+cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil:
+    cdef int status = put_hidden_string(keys, with_register)
+    if status or not head_count(&keys.head, KIND_HIDDEN):
+        return status
+    # Behind a guard without dots, removals leave what the change itself has written.
+    status = put_u8(&keys.delta, PART_GUARD) or put_u8(&keys.delta, 0) or _put_sides(keys, 0)
+    return status or put_clear(&keys.delta, 1 << KIND_HIDDEN, &keys.head, keys.background())
