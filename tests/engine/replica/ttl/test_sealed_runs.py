@@ -158,9 +158,8 @@ def lost_renewals(seed):
             renewer.compact_all(keep_log=True)
 
     def check(db, when):
-        for key in KEYS:
-            if (shown := TYPES[int(key) % 2][2](db, key)) != kept.get(key, {}):
-                lost.append((when, key, shown, kept.get(key)))
+        shown = {key: TYPES[int(key) % 2][2](db, key) for key in KEYS}
+        lost.extend((when, key, shown[key], kept.get(key)) for key in KEYS if shown[key] != kept.get(key, {}))
 
     for window in range(1, WINDOWS + 1):
         at(20 * window, *stores)
