@@ -286,7 +286,7 @@ cdef int _expose_to_delta(Keyspace keys, const Change* change, uint64_t* cuts) n
         elif part.tag == PART_ELEMENT and TRAITS[part.kind].rights and part.name.size >= CREATION_NAME:
             creation = Dot(load_u64_big(part.name.data), load_u64_big(part.name.data + 8))
             kinds |= is_hidden_write(&keys.head, creation) << part.kind
-    cuts[0] = 0 if kinds else cuts[0]
+    cuts[0] = 1 if kinds else cuts[0]    # no head's, so that all elements are split again
     return reveal_sides(keys, kinds) or split_named(keys, change, NULL, True)
 
 
