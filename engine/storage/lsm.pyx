@@ -1,7 +1,6 @@
 """The log-structured merge tree: what a key's newest value is, across memory tables and table files."""
 
 cimport cython
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdlib cimport free
 from libc.stdint cimport SIZE_MAX, UINT32_MAX, int64_t, uint32_t, uint64_t
 
@@ -25,7 +24,7 @@ from everwrite.storage.table_set cimport (
     SearchKey, TableRun, TableSet, is_trimmed, search_key_init, table_run_find, table_run_rank,
 )
 from everwrite.storage.versions cimport Version
-from everwrite.util.arguments cimport slice_bytes
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, malloc_zeroed, put_bytes, slice_compare, slice_equal,
     slice_of,
@@ -155,10 +154,6 @@ cdef inline void _prefetch_tables(
     for i in range(found.count):
         if found.places[i] != UINT32_MAX:
             table_prefetch(tables.tables[found.places[i]], found.fixed_hash)
-
-
-cdef inline Slice _slice(bytes data):
-    return slice_of(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
 
 
 # Iterators in the same garbage cycle release their version when they are deallocated.
@@ -487,7 +482,7 @@ cdef class Lsm(LsmFiles):
     def __getitem__(self, bytes key not None):
         cdef Pin pin
         cdef Slice value
-        cdef Slice k = _slice(key)
+        cdef Slice k = bytes_slice(key)
         cdef int found
         self.check_open()
         pin_init(&pin)
@@ -501,8 +496,8 @@ cdef class Lsm(LsmFiles):
             pin_release(&pin)
 
     def __setitem__(self, bytes key not None, bytes value not None):
-        cdef Slice k = _slice(key)
-        cdef Slice v = _slice(value)
+        cdef Slice k = bytes_slice(key)
+        cdef Slice v = bytes_slice(value)
         cdef int status
         self.check_open()
         with nogil:
@@ -511,7 +506,7 @@ cdef class Lsm(LsmFiles):
 
     def __delitem__(self, bytes key not None):
         """Remove a key, whether it is there or not: finding out would cost a read."""
-        cdef Slice k = _slice(key)
+        cdef Slice k = bytes_slice(key)
         cdef int status
         self.check_open()
         with nogil:
@@ -522,7 +517,7 @@ cdef class Lsm(LsmFiles):
         """Yield (key, value) in key order from the first key that is >= `start`, with writes made meanwhile."""
         self.check_open()
         cdef LsmIterator* it = self.iterator()
-        cdef Slice at = _slice(start)
+        cdef Slice at = bytes_slice(start)
         cdef int status
         if it == NULL:
             raise MemoryError

@@ -6,28 +6,15 @@ from libc.stdlib cimport free, realloc
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT
 from everwrite.crdt.clock cimport Dot, dot_compare, put_dot
 from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.scores cimport store_sortable
 from everwrite.crdt.state cimport CREATION_NAME, GIVEN_NAME, KIND_BOUNDED, USED_NAME, element_live, saturate, wide_t
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_slice, load_u64, put_bytes, put_slice, put_u8, put_varint, slice_of, store_u64,
+    Buffer, Slice, buffer_slice, load_u64, load_u64_big, put_bytes, put_slice, put_u8, put_varint, slice_of, store_u64,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
-
-
-cdef void _store_big(uint8_t* at, uint64_t value) noexcept nogil:
-    cdef int i
-    for i in range(8):
-        at[i] = <uint8_t>(value >> (56 - 8 * i))
-
-
-cdef uint64_t _load_big(const uint8_t* at) noexcept nogil:
-    cdef uint64_t value = 0
-    cdef int i
-    for i in range(8):
-        value = (value << 8) | at[i]
-    return value
 
 
 cdef int _scan_elements(Keyspace keys) noexcept nogil:
@@ -83,8 +70,8 @@ cdef class BoundedCounters:
             self.cell_capacity = capacity
         cell = &self.cells[self.cell_count]
         cell.generation = self.generation_count - 1
-        cell.origin = _load_big(name.data + CREATION_NAME)
-        cell.target = _load_big(name.data + USED_NAME) if name.size == GIVEN_NAME else 0
+        cell.origin = load_u64_big(name.data + CREATION_NAME)
+        cell.target = load_u64_big(name.data + USED_NAME) if name.size == GIVEN_NAME else 0
         cell.amount = 0
         for i in range(self.keys.element.size):
             cell.amount = max(cell.amount, load_u64(self.keys.element.dots[i].value.data))
@@ -109,11 +96,11 @@ cdef class BoundedCounters:
             if name.size < CREATION_NAME or walk_element(&walk, self.keys.lsm, &self.keys.element) < 0:
                 status = fault_corrupt(b"key state", 0, b"an element of a bounded counter can't be decoded")
                 break
-            if _load_big(name.data) != dot.origin or _load_big(name.data + 8) != dot.timestamp:
+            if load_u64_big(name.data) != dot.origin or load_u64_big(name.data + 8) != dot.timestamp:
                 # A creation sorts before its amounts, and where it is missing there are none: see `merge_element`.
                 alive = False
-                dot.origin = _load_big(name.data)
-                dot.timestamp = _load_big(name.data + 8)
+                dot.origin = load_u64_big(name.data)
+                dot.timestamp = load_u64_big(name.data + 8)
             if element_live(&self.keys.element) and self.keys.element.size:
                 if name.size == CREATION_NAME:
                     alive = True
@@ -188,10 +175,10 @@ cdef class BoundedCounters:
 
     cdef int _put_cell_name(self, Buffer* into, Dot generation, uint64_t origin, uint64_t target) noexcept nogil:
         cdef uint8_t name[32]
-        _store_big(&name[0], generation.origin)
-        _store_big(&name[8], generation.timestamp)
-        _store_big(&name[16], origin)
-        _store_big(&name[24], target)
+        store_sortable(&name[0], generation.origin)
+        store_sortable(&name[8], generation.timestamp)
+        store_sortable(&name[16], origin)
+        store_sortable(&name[24], target)
         into.size = 0
         return put_bytes(into, name, GIVEN_NAME if target else (USED_NAME if origin else CREATION_NAME))
 

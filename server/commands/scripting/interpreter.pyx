@@ -4,7 +4,7 @@ cimport cython
 from cpython.ref cimport PyObject
 from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 from libc.stdio cimport snprintf
-from libc.string cimport strlen, strstr
+from libc.string cimport strstr
 
 from everwrite.crdt.clock cimport vector_covers
 from everwrite.crdt.state cimport SPACE_SYSTEM, Row
@@ -20,8 +20,8 @@ from everwrite.server.commands.scripting.limits cimport (
     Abort, Limits, close_state, extend_text, impose, lift, limited_state, limits_of, monotonic_ms, spend,
 )
 from everwrite.server.commands.scripting.lua cimport (
-    GC_COLLECT, REGISTRY, TBOOLEAN, TNIL, TSTRING, TTABLE, UPVALUE_1, Debug, Function, State, load_api, lua, pop,
-    push_slice, raw_field, to_slice,
+    GC_COLLECT, REGISTRY, TBOOLEAN, TNIL, TSTRING, TTABLE, UPVALUE_1, Debug, Function, State, c_text, load_api, lua,
+    pop, push_slice, raw_field, to_slice,
 )
 from everwrite.server.commands.scripting.redis_library cimport (
     ENTRY_FLAGS, ENTRY_FUNCTION, ENTRY_NAME, FLAG_ALLOW_OOM, FLAG_LEGACY, FLAG_NO_WRITES, SLOT_REGISTERED, KeyScope,
@@ -72,10 +72,6 @@ cdef const char* NO_INTERPRETER = b"ERR this server runs no scripts"
 cdef const char* BUSY = b"ERR This Redis command is not allowed from script"
 
 
-cdef inline Slice _text(const char* text) noexcept nogil:
-    return slice_of(text, strlen(text))
-
-
 # -- in protected mode
 
 cdef int _trampoline(State* L) noexcept nogil:
@@ -103,7 +99,7 @@ cdef int _report_error(State* L) noexcept nogil:
     job.reply.out.size = job.mark
     reply_raw(job.reply, b"-", 1)
     if job.context != NULL:
-        reply_line_part(job.reply, _text(job.context))
+        reply_line_part(job.reply, c_text(job.context))
     reply_line_part(job.reply, to_slice(L, -1))
     while job.context == NULL and level <= 2 and lua.getstack(L, level, &frame):
         lua.getinfo(L, b"Sl", &frame)
@@ -185,12 +181,12 @@ cdef int _call_entry(State* L) noexcept nogil:
     lua.rawgeti(L, entry, ENTRY_FLAGS)
     flags = <int>lua.tonumber(L, -1)
     if session.read_only and not flags & (FLAG_NO_WRITES | FLAG_LEGACY):
-        _fail(L, job, b"", _text(b"ERR Can not execute a script with write flag using *_ro command."))
+        _fail(L, job, b"", c_text(b"ERR Can not execute a script with write flag using *_ro command."))
     session.read_only |= flags & FLAG_NO_WRITES
     session.call.allows_oom = flags & FLAG_ALLOW_OOM
     if job.call.memory != NULL and not flags & (FLAG_NO_WRITES | FLAG_ALLOW_OOM | FLAG_LEGACY):
         if (<MemoryLimits>job.call.memory).is_full(job.call.database):
-            _fail(L, job, b"", _text(oom_error()))
+            _fail(L, job, b"", c_text(oom_error()))
     lua.rawgeti(L, entry, ENTRY_NAME)
     job.label = to_slice(L, -1)
     lua.rawgeti(L, entry, ENTRY_FUNCTION)
@@ -203,7 +199,7 @@ cdef int _call_entry(State* L) noexcept nogil:
         _set_arguments(L)
         lua.call(L, 0, 1)
     if not reply_with_value(L, job.reply, session.reply.protocol == 3):
-        refuse_script(L, _text(
+        refuse_script(L, c_text(
             b"ERR the reply is too large: ask for less at a time" if job.reply.failed
             else b"ERR reached lua stack limit: the reply is nested too deeply"
         ))
@@ -261,7 +257,7 @@ cdef void _push_registered(State* L) noexcept nogil:
 cdef int _describe_library(State* L) noexcept nogil:
     _push_registered(L)
     if not reply_with_value(L, (<Job*>lua.touserdata(L, 1)).reply, False):
-        refuse_script(L, _text(b"ERR the library registers too much"))
+        refuse_script(L, c_text(b"ERR the library registers too much"))
     return 0
 
 
@@ -435,7 +431,7 @@ cdef class Interpreter:
         self.job.call = call
         self.job.cache = cache
         self.job.name = name
-        self.job.label = _text(b"?")
+        self.job.label = c_text(b"?")
         self.job.key_count = key_count
         self.job.context = NULL
         self.job.missing = False
@@ -632,21 +628,21 @@ cdef class Interpreter:
         reply.failed = 0
         reply_raw(reply, b"-", 1)
         if self.limits.aborted == Abort.ABORT_KILLED and not self.session.wrote:
-            reply_line_part(reply, _text(b"ERR Script killed by user with SCRIPT KILL... script: "))
+            reply_line_part(reply, c_text(b"ERR Script killed by user with SCRIPT KILL... script: "))
             reply_line_part(reply, self.job.label)
             reply_raw(reply, b"\r\n", 2)
             return
         if self.limits.aborted == Abort.ABORT_KILLED:
-            reply_line_part(reply, _text(b"ERR the script was stopped by SHUTDOWN NOSAVE"))
+            reply_line_part(reply, c_text(b"ERR the script was stopped by SHUTDOWN NOSAVE"))
         elif self.limits.aborted == Abort.ABORT_TIME and self.time_limit_ms == 0:
             snprintf(text, sizeof(text), b"ERR FUNCTION LOAD timeout: the top level of a library may run for %d ms",
                      <int>LIBRARY_TIME_LIMIT_MS)
-            reply_line_part(reply, _text(text))
+            reply_line_part(reply, c_text(text))
         elif self.limits.aborted == Abort.ABORT_TIME:
             snprintf(text, sizeof(text), b"ERR the script exceeded its time limit of %lld ms (script_time_limit_ms",
                      <long long>self.allowed_ms)
-            reply_line_part(reply, _text(text))
-            reply_line_part(reply, _text(
+            reply_line_part(reply, c_text(text))
+            reply_line_part(reply, c_text(
                 b")" if self.allowed_ms == self.time_limit_ms else b", reduced because another script just exceeded it)"
             ))
             self.timed_out_ms = monotonic_ms()
@@ -654,14 +650,14 @@ cdef class Interpreter:
         elif self.limits.aborted == Abort.ABORT_MEMORY:
             snprintf(text, sizeof(text), b"ERR the script exceeded its memory limit of %zu bytes (script_memory_bytes)",
                      self.memory_limit_bytes)
-            reply_line_part(reply, _text(text))
+            reply_line_part(reply, c_text(text))
         elif self.limits.aborted == Abort.ABORT_REFUSED:
             reply_line_part(reply, buffer_slice(&self.session.refusal))
         else:
             # No room was left for the message handler.
             self.limits.aborted = Abort.ABORT_REFUSED
-            reply_line_part(reply, _text(b"ERR the script overflowed the stack"))
-        reply_line_part(reply, _text(b"; its writes were rolled back"))
+            reply_line_part(reply, c_text(b"ERR the script overflowed the stack"))
+        reply_line_part(reply, c_text(b"; its writes were rolled back"))
         reply_raw(reply, b"\r\n", 2)
 
 

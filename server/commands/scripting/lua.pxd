@@ -5,6 +5,7 @@ Lua raises errors with longjmp. A function that can be unwound must not hold the
 """
 
 from libc.stddef cimport ptrdiff_t
+from libc.string cimport strlen
 
 from everwrite.util.coding cimport Slice, slice_of
 
@@ -149,6 +150,10 @@ cdef inline void pop(State* L, int count) noexcept nogil:
 
 cdef inline void push_slice(State* L, Slice text) noexcept nogil:
     lua.pushlstring(L, <const char*>text.data if text.size else <const char*>b"", text.size)
+
+
+cdef inline Slice c_text(const char* text) noexcept nogil:
+    return slice_of(text, strlen(text))
 
 
 cdef inline Slice to_slice(State* L, int index) noexcept nogil:

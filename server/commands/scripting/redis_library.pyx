@@ -23,7 +23,7 @@ from everwrite.server.commands.scripting.limits cimport (
     Abort, Limits, abort_script, check_limits, limits_of, put_text, spend,
 )
 from everwrite.server.commands.scripting.lua cimport (
-    REGISTRY, TFUNCTION, TNIL, TNUMBER, TSTRING, TTABLE, State, lua, pop, push_slice, raw_field, set_function,
+    REGISTRY, TFUNCTION, TNIL, TNUMBER, TSTRING, TTABLE, State, c_text, lua, pop, push_slice, raw_field, set_function,
     set_number, to_slice,
 )
 from everwrite.util.arguments cimport slice_bytes
@@ -68,12 +68,8 @@ cdef inline Session* _session(State* L) noexcept nogil:
     return <Session*>limits_of(L).owner
 
 
-cdef inline Slice _text(const char* text) noexcept nogil:
-    return slice_of(text, strlen(text))
-
-
 cdef int _return_error(State* L, const char* text) noexcept nogil:
-    push_tagged(L, b"err", _text(text))
+    push_tagged(L, b"err", c_text(text))
     return 1
 
 
@@ -142,7 +138,7 @@ cdef void _check_keys(State* L, Session* session, const Command* command, size_t
             abort_script(L, Abort.ABORT_MEMORY)
         error = (<KeyScope>session.scope).refusal(buffer_slice(&session.key), command, args, count)
         if error != NULL:
-            refuse_script(L, _text(error))
+            refuse_script(L, c_text(error))
 
 
 cdef void _note_session_keys(
@@ -367,10 +363,10 @@ cdef int _error_reply(State* L) noexcept nogil:
     limits.text.size = 0
     if message == NULL:
         put_text(L, limits, b"ERR ", 4)
-        rest = _text(start)
+        rest = c_text(start)
     else:
         put_text(L, limits, start, message + 1 - start)
-        rest = _text(message + 1)
+        rest = c_text(message + 1)
     while rest.size and rest.data[0] in (c'\r', c'\n'):
         rest = slice_of(rest.data + 1, rest.size - 1)
     while rest.size and rest.data[rest.size - 1] in (c'\r', c'\n'):
@@ -390,7 +386,7 @@ cdef int _sha1hex(State* L) noexcept nogil:
     cdef char digest[40]
     if lua.gettop(L) != 1:
         _raise(L, b"ERR wrong number of arguments")
-    if not _hash(to_slice(L, 1) if lua.isstring(L, 1) else _text(b""), digest):
+    if not _hash(to_slice(L, 1) if lua.isstring(L, 1) else c_text(b""), digest):
         abort_script(L, Abort.ABORT_MEMORY)
     check_limits(L, limits_of(L))
     lua.pushlstring(L, digest, 40)

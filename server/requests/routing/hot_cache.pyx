@@ -8,6 +8,7 @@ from libc.string cimport memcmp, memcpy
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
 from everwrite.keys.changes.change_cursor cimport user_key_hash
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, load_u64, slice_of
 from everwrite.util.hashing cimport hash64
 
@@ -32,18 +33,14 @@ cdef inline uint8_t* _text_at(const Entry* entry) noexcept nogil:
     return <uint8_t*>entry + sizeof(Entry)
 
 
-cdef inline Slice _slice(bytes data):
-    return slice_of(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
-
-
 def hash_of_key(bytes key not None):
     """The hash by which a user's key is told to have changed."""
-    return user_key_hash(_slice(key))
+    return user_key_hash(bytes_slice(key))
 
 
 def hash_of_text(bytes text not None):
     """The hash by which a request is remembered when its entry has gone."""
-    return hash64(_slice(text), TEXT_SEED)
+    return hash64(bytes_slice(text), TEXT_SEED)
 
 
 @cython.final
@@ -90,34 +87,26 @@ cdef class HotCache:
 
     def get(self, bytes key not None, bytes text not None, int protocol, int64_t now_ns, uint64_t members=ANYONE):
         """The reply to a request of a key, or None."""
-        cdef Slice reply
-        cdef const Entry* entry = self.find(user_key_hash(_slice(key)), _slice(text), protocol, members, now_ns)
-        if entry == NULL:
-            return None
-        reply = self.reply_of(entry)
-        return (<const char*>reply.data)[: reply.size]
+        cdef uint64_t key_hash = user_key_hash(bytes_slice(key))
+        cdef const Entry* entry = self.find(key_hash, bytes_slice(text), protocol, members, now_ns)
+        return None if entry == NULL else slice_bytes(self.reply_of(entry))
 
     def get_alone(self, bytes key not None, bytes text not None, int protocol, int64_t now_ns):
         """The same, whoever has answered, and whether that still counts or not."""
-        cdef Slice reply
-        cdef const Entry* entry = self.find_alone(user_key_hash(_slice(key)), _slice(text), protocol, now_ns)
-        if entry == NULL:
-            return None
-        reply = self.reply_of(entry)
-        return (<const char*>reply.data)[: reply.size]
+        cdef const Entry* entry = self.find_alone(user_key_hash(bytes_slice(key)), bytes_slice(text), protocol, now_ns)
+        return None if entry == NULL else slice_bytes(self.reply_of(entry))
 
     def take_lease(self, bytes key not None):
         """A lease for an answer to be kept."""
-        return self.lease(user_key_hash(_slice(key)))
+        return self.lease(user_key_hash(bytes_slice(key)))
 
     def keep(
         self, bytes key not None, bytes text not None, int protocol, bytes reply not None, int member, uint32_t lease,
         int64_t now_ns,
     ):
         """Keep an answer of a member, unless the lease has ended; whether it is kept."""
-        return bool(
-            self.put(user_key_hash(_slice(key)), _slice(text), protocol, _slice(reply), member, lease, now_ns)
-        )
+        cdef uint64_t key_hash = user_key_hash(bytes_slice(key))
+        return bool(self.put(key_hash, bytes_slice(text), protocol, bytes_slice(reply), member, lease, now_ns))
 
     def end_keys(self, bytes hashes not None):
         """These keys have changed: 8 bytes each, little-endian."""

@@ -5,7 +5,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING
 
-from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.arguments cimport bytes_slice
 
 cdef uint64_t EVERYTHING = 0xffffffffffffffff
 
@@ -18,10 +18,6 @@ cdef bint _too_few(uint64_t present, uint64_t mask, int level, Lack* lack) noexc
         lack.received = received
         lack.required = required
     return True
-
-
-cdef inline Slice _slice_of(bytes key) noexcept:
-    return slice_of(<const uint8_t*>PyBytes_AS_STRING(key), len(key))
 
 
 cdef class Quorums:
@@ -97,32 +93,32 @@ cdef class Quorums:
 
     def serves(self, bytes key not None):
         """Whether this node coordinates what clients do with a key."""
-        return bool(self.coordinates(self.partition_of(_slice_of(key))))
+        return bool(self.coordinates(self.partition_of(bytes_slice(key))))
 
     def to_ask(self, bytes key not None, int level):
         """Whom an operation on a key at this level asks first: their mask, and how many of them have to answer.
 
         Both count this node when it is one of them.
         """
-        cdef uint64_t mask = self.placement(self.partition_of(_slice_of(key))).read
+        cdef uint64_t mask = self.placement(self.partition_of(bytes_slice(key))).read
         return mask, required_of(level, mask)
 
     def to_hold(self, bytes key not None):
         """The members that have to hold a write of a key: the masks of both sets, 0 where there is no second."""
-        cdef const Placement* placement = self.placement(self.partition_of(_slice_of(key)))
+        cdef const Placement* placement = self.placement(self.partition_of(bytes_slice(key)))
         return placement.writes, placement.joint
 
     def too_few_alive(self, bytes key not None, int level, *, bint writes):
         """None when enough replicas are alive for an operation on a key, or else (alive, required)."""
         cdef Lack lack
-        if self.lacks_alive(self.partition_of(_slice_of(key)), level, writes, &lack):
+        if self.lacks_alive(self.partition_of(bytes_slice(key)), level, writes, &lack):
             return lack.received, lack.required
         return None
 
     def too_few_hold(self, bytes key not None, int level, uint64_t timestamp):
         """None when enough of a key's replicas hold the updates up to `timestamp`, or else (received, required)."""
         cdef Lack lack
-        if self.lacks(self.partition_of(_slice_of(key)), level, timestamp, &lack):
+        if self.lacks(self.partition_of(bytes_slice(key)), level, timestamp, &lack):
             return lack.received, lack.required
         return None
 

@@ -96,14 +96,6 @@ cdef int _hash_command(const Call* call, uint64_t* hash) noexcept nogil:
     return 0
 
 
-cdef int _compare_bytes(const uint8_t* one, const uint8_t* other, size_t size) noexcept nogil:
-    cdef size_t i
-    for i in range(size):
-        if one[i] != other[i]:
-            return <int>one[i] - <int>other[i]
-    return 0
-
-
 cdef void _reply_recorded(Reply* reply, Slice recorded) noexcept nogil:
     """Repeat a recorded reply, with the types of the protocol version that the client speaks now."""
     cdef const uint8_t* at = recorded.data
@@ -138,7 +130,7 @@ cdef bint _replay(Call* call, Slice record, Slice id, uint64_t hash) noexcept no
     if record.size < HEAD_BYTES:
         reply_error(call.reply, b"ERR EW.ONCE: what is stored under this id is no record of a reply")
         return True
-    newer = _compare_bytes(id.data + SLOT_BYTES, record.data, NUMBER_BYTES)
+    newer = memcmp(id.data + SLOT_BYTES, record.data, NUMBER_BYTES)
     if newer > 0:
         return False
     if newer < 0:

@@ -4,7 +4,7 @@ from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 from libc.stdio cimport snprintf
-from libc.string cimport memcmp, strlen
+from libc.string cimport strlen
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport KIND_BOUNDED, MAX_VALUE
@@ -29,7 +29,7 @@ from everwrite.server.commands.resp.resp cimport (
     reply_array, reply_bulk, reply_error, reply_integer, reply_null, reply_ok,
 )
 from everwrite.server.commands.resp.values cimport integer_argument
-from everwrite.util.coding cimport Slice, buffer_reserve, empty_slice, slice_of
+from everwrite.util.coding cimport Slice, buffer_reserve, empty_slice, slice_equal, slice_of
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
@@ -148,10 +148,6 @@ cdef bint _set_options(Store store, Call* call, size_t i, bint one_key, SetOptio
     return not unit or expiry_argument(store, call.args[time_at], unit, call, &options.deadline_ms)
 
 
-cdef inline bint _is_same(Slice one, Slice other) noexcept nogil:
-    return one.size == other.size and (one.size == 0 or memcmp(one.data, other.data, one.size) == 0)
-
-
 cdef bint _format_digest(Call* call, Slice value, const char* pattern, char* digest) noexcept with gil:
     """Write the XXH3 hash of `value` in hexadecimal, with a terminator. False: an error was replied."""
     try:
@@ -167,7 +163,7 @@ cdef int _meets_condition(Call* call, Slice value, int comparison, Slice operand
     """Whether a value passes a `Comparison`: 1 or 0, or -1 if the error was replied."""
     cdef char digest[HEX_DIGEST_BYTES + 1]
     if comparison in (COMPARE_EQUAL, COMPARE_NOT_EQUAL):
-        return _is_same(value, operand) == (comparison == COMPARE_EQUAL)
+        return slice_equal(value, operand) == (comparison == COMPARE_EQUAL)
     if comparison == COMPARE_NOTHING:
         reply_error(call.reply, b"ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
     elif operand.size != HEX_DIGEST_BYTES:
@@ -387,7 +383,7 @@ cdef void run_delifeq(Store store, Call* call) noexcept nogil:
     cdef Slice value
     cdef int status = op_get(store.keyspace, call.args[1], &value)
     if status > 0:
-        status = op_delete(store.keyspace, call.args[1]) if _is_same(value, call.args[2]) else 0
+        status = op_delete(store.keyspace, call.args[1]) if slice_equal(value, call.args[2]) else 0
     reply_count(call.reply, status, status)
 
 
