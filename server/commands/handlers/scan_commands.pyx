@@ -16,6 +16,7 @@ from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, 
 from everwrite.server.commands.resp.resp cimport (
     Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_null, reply_raw,
 )
+from everwrite.server.commands.resp.values cimport parse_digits
 from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
@@ -85,21 +86,6 @@ cdef struct ScanRequest:
     bint has_after
 
 
-cdef bint _parse_cursor(Slice text, uint64_t* cursor) noexcept nogil:
-    cdef size_t i
-    cdef uint64_t value = 0
-    if text.size > 20:
-        return False
-    for i in range(text.size):
-        if text.data[i] < c'0' or text.data[i] > c'9':
-            return False
-        if value > (<uint64_t>0xffffffffffffffff - (text.data[i] - c'0')) // 10:
-            return False
-        value = value * 10 + (text.data[i] - c'0')
-    cursor[0] = value
-    return True
-
-
 cdef bint _scan_request(Call* call, ScanRequest* request) noexcept nogil:
     """Read SCAN's arguments. False: the error was replied."""
     cdef size_t i = 2
@@ -107,7 +93,7 @@ cdef bint _scan_request(Call* call, ScanRequest* request) noexcept nogil:
     request.has_pattern = request.has_type = False
     request.partitions = slice_of(NULL, 0)
     request.tallies = request.keyed = request.has_after = False
-    if not _parse_cursor(call.args[1], &request.cursor):
+    if call.args[1].size > 20 or not parse_digits(call.args[1], &request.cursor):
         reply_error(call.reply, b"ERR invalid cursor")
         return False
     while i < call.count:

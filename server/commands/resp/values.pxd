@@ -1,6 +1,6 @@
 """Numeric arguments and replies that handlers of several families share."""
 
-from libc.stdint cimport int64_t, uint8_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.server.commands.resp.replies cimport reply_not_integer
 from everwrite.server.commands.resp.resp cimport (
@@ -13,6 +13,19 @@ from everwrite.util.decimals cimport parse_integer
 cdef inline bint parse_double(Slice text, double* value) noexcept nogil:
     """Parse a float as Redis does: infinities are accepted, NaN is not."""
     return read_double(text, value)
+
+
+cdef inline bint parse_digits(Slice text, uint64_t* value) noexcept nogil:
+    """Parse an unsigned decimal number. Leading zeros are accepted, and an empty text is 0."""
+    cdef uint8_t digit
+    cdef size_t i
+    value[0] = 0
+    for i in range(text.size):
+        digit = text.data[i] - c'0'
+        if digit > 9 or value[0] > (UINT64_MAX - digit) // 10:
+            return False
+        value[0] = value[0] * 10 + digit
+    return True
 
 
 cdef inline bint integer_argument(Reply* reply, Slice text, int64_t* value) noexcept nogil:

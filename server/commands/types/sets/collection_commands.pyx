@@ -1,6 +1,6 @@
 """Commands on sets and hashes: arguments in, store operations, replies in Redis's shapes."""
 
-from libc.stdint cimport INT64_MAX, SIZE_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, SIZE_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.scores cimport element_score
@@ -22,7 +22,7 @@ from everwrite.server.commands.resp.replies cimport (
 from everwrite.server.commands.resp.resp cimport (
     Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_map, reply_null, reply_ok, reply_raw, reply_set,
 )
-from everwrite.server.commands.resp.values cimport integer_argument, reply_double
+from everwrite.server.commands.resp.values cimport integer_argument, parse_digits, reply_double
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, load_u64, put_bytes, put_u64, slice_compare,
     slice_equal, slice_of,
@@ -412,18 +412,6 @@ cdef struct Scan:
     int64_t replies
 
 
-cdef bint _parse_page_cursor(Slice text, uint64_t* cursor) noexcept nogil:
-    cdef uint64_t digit
-    cdef size_t i
-    cursor[0] = 0
-    for i in range(text.size):
-        digit = <uint8_t>(text.data[i] - c'0')
-        if digit > 9 or cursor[0] > (UINT64_MAX - digit) // 10:
-            return False
-        cursor[0] = cursor[0] * 10 + digit
-    return text.size > 0
-
-
 cdef bint _scan_options(Call* call, Scan* scan) noexcept nogil:
     cdef size_t at = 3
     scan.count = 10
@@ -509,7 +497,7 @@ cdef void scan_elements(Store store, Call* call, int kind) noexcept nogil:
     scan.kind = kind
     scan.key_hash = hash64(call.args[1], kind)
     scan.replies = 0
-    if not _parse_page_cursor(call.args[2], &scan.cursor):
+    if call.args[2].size == 0 or not parse_digits(call.args[2], &scan.cursor):
         reply_error(call.reply, b"ERR invalid cursor")
         return
     status = op_cardinality(store.keyspace, call.args[1], kind, &size)

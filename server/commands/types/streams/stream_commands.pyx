@@ -16,7 +16,7 @@ from everwrite.server.commands.resp.replies cimport (
 from everwrite.server.commands.resp.resp cimport (
     REPLY_BYTES_MAX, Reply, ReplyFailure, reply_array, reply_bulk, reply_error, reply_header, reply_null, reply_ok,
 )
-from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
+from everwrite.server.commands.resp.values cimport integer_argument, parse_digits, reply_null_array
 from everwrite.server.commands.types.streams.stream_deletion cimport REFERENCES_KEPT, references_option, trim_referenced
 from everwrite.server.commands.types.streams.stream_idempotence cimport (
     MessageId, message_id, message_lookup, message_record,
@@ -45,15 +45,7 @@ cdef enum:
 
 cdef bint _parse_unsigned(Slice text, uint64_t* value) noexcept nogil:
     cdef size_t start = text.size > 1 and text.data[0] == c'+'
-    cdef uint8_t digit
-    cdef size_t i
-    value[0] = 0
-    for i in range(start, text.size):
-        digit = text.data[i] - c'0'
-        if digit > 9 or value[0] > (UINT64_MAX - digit) // 10:
-            return False
-        value[0] = value[0] * 10 + digit
-    return text.size > 0
+    return parse_digits(slice_of(text.data + start, text.size - start), value) and text.size > 0
 
 
 cdef bint parse_stream_id(Slice text, uint64_t missing_sequence, bint strict, StreamId* found) noexcept nogil:
