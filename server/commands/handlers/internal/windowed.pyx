@@ -28,11 +28,7 @@ cdef inline void _raise_to(Dot* newest, uint64_t timestamp, uint64_t origin) noe
         newest[0] = dot
 
 
-def newest_write(Store store not None, bytes key not None):
-    """(timestamp, origin) of the newest write that the store has anything of in a key's state; zeros: of none.
-
-    What only its causal context tells of doesn't count.
-    """
+cdef tuple _newest_dot(Store store, bytes key, bint register_only):
     cdef Dot newest
     cdef size_t i
     cdef int status
@@ -41,9 +37,9 @@ def newest_write(Store store not None, bytes key not None):
     with nogil:
         store.lock()
         status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
-        if status > 0:
-            if store.keyspace.head.has_register:
-                _raise_to(&newest, store.keyspace.head.dot.timestamp, store.keyspace.head.dot.origin)
+        if status > 0 and store.keyspace.head.has_register:
+            newest = store.keyspace.head.dot
+        if status > 0 and not register_only:
             _raise_to(&newest, head_ttl_dot(&store.keyspace.head).timestamp, head_ttl_dot(&store.keyspace.head).origin)
             for i in range(store.keyspace.head.size):
                 _raise_to(&newest, store.keyspace.head.rows[i].counter, store.keyspace.head.rows[i].origin)
@@ -58,23 +54,20 @@ def newest_write(Store store not None, bytes key not None):
     return newest.timestamp, newest.origin
 
 
+def newest_write(Store store not None, bytes key not None):
+    """(timestamp, origin) of the newest write that the store has anything of in a key's state; zeros: of none.
+
+    What only its causal context tells of doesn't count.
+    """
+    return _newest_dot(store, key, False)
+
+
 def newest_register(Store store not None, bytes key not None):
     """(timestamp, origin) of the newest value or delete of a string that a key's state has; zeros: of none.
 
     No later one ever shows less. Siblings don't count.
     """
-    cdef Dot newest
-    cdef int status
-    cdef Slice name = bytes_slice(key)
-    newest.timestamp = newest.origin = 0
-    with nogil:
-        store.lock()
-        status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
-        if status > 0 and store.keyspace.head.has_register:
-            newest = store.keyspace.head.dot
-        store.unlock()
-    store._check(status)
-    return newest.timestamp, newest.origin
+    return _newest_dot(store, key, True)
 
 
 cdef int _write_again(Store store, Slice key, Buffer* scratch) noexcept nogil:

@@ -145,12 +145,16 @@ cdef void run_smove(Store store, Call* call) noexcept nogil:
     reply_count(call.reply, status, found)
 
 
-cdef void run_scard(Store store, Call* call) noexcept nogil:
+cdef void count_elements(Store store, Call* call, int kind) noexcept nogil:
     cdef int64_t count = 0
-    cdef int status = op_cardinality(store.keyspace, call.args[1], Kind.KIND_SET, &count)
+    cdef int status = op_cardinality(store.keyspace, call.args[1], kind, &count)
     if status >= 0:
         note_lookup(call, count > 0)
     reply_count(call.reply, status, count)
+
+
+cdef void run_scard(Store store, Call* call) noexcept nogil:
+    count_elements(store, call, Kind.KIND_SET)
 
 
 cdef int _set_fields(Store store, Call* call, const char* name, int64_t* added) noexcept nogil:
@@ -254,11 +258,7 @@ cdef void run_hexists(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_hlen(Store store, Call* call) noexcept nogil:
-    cdef int64_t count = 0
-    cdef int status = op_cardinality(store.keyspace, call.args[1], Kind.KIND_MAP, &count)
-    if status >= 0:
-        note_lookup(call, count > 0)
-    reply_count(call.reply, status, count)
+    count_elements(store, call, Kind.KIND_MAP)
 
 
 cdef void run_hincrby(Store store, Call* call) noexcept nogil:

@@ -22,7 +22,7 @@ from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk,
 from everwrite.server.commands.resp.values cimport (
     integer_argument, parse_double, reply_double, reply_not_float, reply_null_array,
 )
-from everwrite.server.commands.types.sets.collection_commands cimport random_elements, scan_elements
+from everwrite.server.commands.types.sets.collection_commands cimport count_elements, random_elements, scan_elements
 from everwrite.types.sorted_sets.sorted_sets cimport (
     BOUND_EXCLUDED, BOUND_INCLUDED, SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, MemberRange, NameBound, Selection,
     all_members, op_sorted_set_add, op_sorted_set_count_range, op_sorted_set_increment, op_sorted_set_rank,
@@ -227,11 +227,7 @@ cdef void run_zrem(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_zcard(Store store, Call* call) noexcept nogil:
-    cdef int64_t count = 0
-    cdef int status = op_cardinality(store.keyspace, call.args[1], KIND_SORTED_SET, &count)
-    if status >= 0:
-        note_lookup(call, count > 0)
-    reply_count(call.reply, status, count)
+    count_elements(store, call, KIND_SORTED_SET)
 
 
 cdef void _reply_scores(Keyspace keys, Call* call, bint as_array) noexcept nogil:

@@ -21,7 +21,7 @@ from everwrite.types.streams.consumer_groups cimport (
     records_count, records_open,
 )
 from everwrite.types.streams.pending_entries cimport PendingWalk, pending_next, pending_open, pending_owners
-from everwrite.types.streams.stream_format cimport STREAM_CONSUMER, STREAM_GROUP, StreamId, id_max, stream_id
+from everwrite.types.streams.stream_format cimport STREAM_CONSUMER, STREAM_GROUP, StreamId, StreamTag, id_max, stream_id
 from everwrite.types.streams.streams cimport TRIM_BLOCK, EntryWalk, entries_next, entries_open
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, get_slice, get_varint, reader_left, reader_of, slice_compare, slice_of,
@@ -127,25 +127,6 @@ cdef int _reply_consumer(
     return status or _reply_deliveries(keys, reply, group, &name, min(full, owned))
 
 
-cdef int _reply_consumers(Keyspace keys, Call* call, ConsumerGroup* group, uint64_t full) noexcept nogil:
-    """`call.scratch` has the result of `pending_owners`."""
-    cdef Reader owners = reader_of(buffer_slice(call.scratch))
-    cdef Walk walk
-    cdef Slice name
-    cdef int64_t count = 0
-    cdef size_t start = call.reply.out.size
-    cdef int status = records_open(keys, group, STREAM_CONSUMER, &walk)
-    while status == Status.OK and not call.reply.failed:
-        status = walk_next(&walk, keys.lsm, &name)
-        if status <= 0:
-            break
-        status = _reply_consumer(keys, call.reply, group, name, _owned_by(&owners, name), full)
-        count += 1
-    walk_free(&walk, keys.lsm)
-    insert_header(call.reply, start, c'*', count)
-    return status
-
-
 cdef int _inspect_consumers(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil:
     cdef uint64_t total
     cdef int status = _open_inspected(keys, call, group)
@@ -153,7 +134,8 @@ cdef int _inspect_consumers(Keyspace keys, Call* call, ConsumerGroup* group) noe
         status = open_named_group(keys, call, group)
     if status <= 0:
         return status
-    return pending_owners(keys, group, call.scratch, &total) or _reply_consumers(keys, call, group, BRIEF)
+    status = pending_owners(keys, group, call.scratch, &total)
+    return status or _reply_records(keys, call, group, STREAM_CONSUMER, BRIEF)
 
 
 # ---- groups ----
@@ -179,20 +161,25 @@ cdef int _reply_group(Keyspace keys, Call* call, ConsumerGroup* group, uint64_t 
     _reply_number(reply, b"pel-count", pending)
     status = status or _reply_deliveries(keys, reply, group, NULL, full)
     _reply_label(reply, b"consumers")
-    return status or _reply_consumers(keys, call, group, full)
+    return status or _reply_records(keys, call, group, STREAM_CONSUMER, full)
 
 
-cdef int _reply_groups(Keyspace keys, Call* call, ConsumerGroup* group, uint64_t full) noexcept nogil:
+cdef int _reply_records(Keyspace keys, Call* call, ConsumerGroup* group, StreamTag tag, uint64_t full) noexcept nogil:
+    """The stream's groups, or a group's consumers. For these, `call.scratch` has the result of `pending_owners`."""
+    cdef Reader owners = reader_of(buffer_slice(call.scratch))
     cdef Walk walk
     cdef Slice name
     cdef int64_t count = 0
     cdef size_t start = call.reply.out.size
-    cdef int status = records_open(keys, group, STREAM_GROUP, &walk)
+    cdef int status = records_open(keys, group, tag, &walk)
     while status == Status.OK and not call.reply.failed:
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
             break
-        status = min(group_select(keys, group, name), 0) or _reply_group(keys, call, group, full)
+        if tag == STREAM_GROUP:
+            status = min(group_select(keys, group, name), 0) or _reply_group(keys, call, group, full)
+        else:
+            status = _reply_consumer(keys, call.reply, group, name, _owned_by(&owners, name), full)
         count += 1
     walk_free(&walk, keys.lsm)
     insert_header(call.reply, start, c'*', count)
@@ -201,7 +188,7 @@ cdef int _reply_groups(Keyspace keys, Call* call, ConsumerGroup* group, uint64_t
 
 cdef int _inspect_groups(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil:
     cdef int status = _open_inspected(keys, call, group)
-    return _reply_groups(keys, call, group, BRIEF) if status > 0 else status
+    return _reply_records(keys, call, group, STREAM_GROUP, BRIEF) if status > 0 else status
 
 
 # ---- the stream ----
@@ -260,7 +247,7 @@ cdef int _inspect_stream(Keyspace keys, Call* call, ConsumerGroup* group) noexce
     _reply_label(reply, b"entries")
     status = status or <int>min(reply_entry_range(keys, reply, stream_id(0, 0), id_max(), full, False), <int64_t>0)
     _reply_label(reply, b"groups")
-    return status or _reply_groups(keys, call, group, full)
+    return status or _reply_records(keys, call, group, STREAM_GROUP, full)
 
 
 cdef void run_xinfo_stream(Store store, Call* call) noexcept nogil:
