@@ -32,9 +32,9 @@ cdef class Maintenance:
     cdef uint64_t frozen_at             # log position of the newest freeze
     cdef dict durable_vector
     cdef int64_t last_sync_ms
-    cdef object before_flush     # called before memory tables are flushed, which cuts what a restart replays
+    cdef public object before_flush     # None, or called before memtables are flushed, which cuts a restart's replay
     cdef bint flush_waits               # the oldest frozen memtable has uncommitted writes
-    cdef bint writers_look              # see `Store.crowded`
+    cdef public bint writers_look       # whether the writers check `Store.crowded` themselves
     cdef object thread                  # None: there are no threads, and each commit does their work
     cdef object wake
     cdef object compaction_thread

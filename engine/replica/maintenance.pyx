@@ -553,30 +553,12 @@ cdef class Maintenance:
 
     # ---- controls for the store's owner ----
 
-    @property
-    def writers_look(self):
-        """Whether the writers check `Store.crowded` themselves."""
-        return self.writers_look
-
-    @writers_look.setter
-    def writers_look(self, bint value):
-        self.writers_look = value
-
     def set_log_eviction(self, bint evicts):
         """Choose whether all but the last 8 MiB of the log leave the page cache. Only for durability `always`.
 
         It makes writes cheaper, and a reader that is further behind has to wait for the device.
         """
         self.keys.log.wal.evicts = evicts
-
-    @property
-    def before_flush(self):
-        """None, or a function that is called before memory tables are flushed, which cuts what a restart replays."""
-        return self.before_flush
-
-    @before_flush.setter
-    def before_flush(self, value):
-        self.before_flush = value
 
     def limit_replay(self, uint64_t size):
         """Also flush the memtable after each `size` bytes of log (0: stop), so that a replay of the log is short."""

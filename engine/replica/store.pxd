@@ -32,7 +32,7 @@ cdef class Store:
     cdef ChangeLog log
     cdef Keyspace keyspace
     cdef IdentityFile identity_file
-    cdef Maintenance maintenance
+    cdef readonly Maintenance maintenance   # has the controls of the background work
     cdef Committer committer
     cdef BatchApplier receiver
     cdef Purger purger

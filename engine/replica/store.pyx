@@ -209,11 +209,6 @@ cdef class Store:
     def _keyspace(self):
         return self.keyspace
 
-    @property
-    def maintenance(self):
-        """The store's `Maintenance`, which has the controls of its background work."""
-        return self.maintenance
-
     def _file(self, name):
         return os.path.join(self.errors.path, name)
 

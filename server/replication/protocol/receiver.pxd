@@ -26,6 +26,7 @@ cdef class Receiver:
     cdef public object route, waived
     cdef public object lookahead        # None, or the `Lookahead` that keeps pulled states from showing too early
     cdef readonly object dependency
+    cdef readonly object newest         # the end of the sender's own log, as of its last heartbeat
     cdef readonly object settings, wanted, arriving, delay_ms, level
 
     cdef uint64_t _acked_relays, _committing_sequence, _committing_relays, _pending, _superseded
@@ -33,7 +34,7 @@ cdef class Receiver:
     cdef bint _committing, _progressed, _divides, _followed
     cdef bint _interleaved              # states have come between the log's batches, and their `Resync` has not
     cdef dict _told
-    cdef object _store, _horizon, _held, _held_bytes, _paused, _need, _asked, _newest, _behind
+    cdef object _store, _horizon, _held, _held_bytes, _paused, _need, _asked, _behind
     cdef object _wants, _wants_confirmed, _reroutes, _joining
 
     cpdef list handle(self, message)

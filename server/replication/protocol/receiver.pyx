@@ -196,7 +196,7 @@ cdef class Receiver:
         # What the sender has, from its hello and heartbeats: its newest timestamp, changes it hasn't sent, and the
         # timestamp after which something is known to exist there that isn't applied here. `level`: the one up to which
         # nothing was missing when this was last known, also over earlier connections; 0: never.
-        self._newest = 0
+        self.newest = 0
         self._pending = 0
         self._behind = None
         self._followed = False  # whether nothing was missing at a moment since this connection began
@@ -254,7 +254,7 @@ cdef class Receiver:
         if isinstance(message, Heartbeat):
             check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
             self.failure.heard(self.session.heard_at)
-            self._newest = max(self._newest, message.newest)
+            self.newest = max(self.newest, message.newest)
             self._pending = message.pending
             self.complete = message.complete
             self._note_position()
@@ -377,14 +377,9 @@ cdef class Receiver:
         """Whether whole states are arriving, instead of the log or between its batches."""
         return self._interleaved or self.replaying or self.session.state.in_resync
 
-    @property
-    def newest(self):
-        """The end of the sender's own log, as of its last heartbeat."""
-        return self._newest
-
     def lag_seconds(self):
         """How old the oldest change may be that the sender is known to have and this node lacks; 0: it lacks none."""
-        if not self._newest or self._behind is not None:
+        if not self.newest or self._behind is not None:
             self._note_position()  # heartbeats are yet to come, or another link may have brought the changes
         if self._behind is None:
             return 0.0
@@ -592,10 +587,10 @@ cdef class Receiver:
         if hello is None:
             return
         applied = self._store.applied_dict().get(hello.origin, 0)
-        self._newest = max(self._newest, hello.applied.get(hello.origin, 0))
-        if applied >= self._newest:
+        self.newest = max(self.newest, hello.applied.get(hello.origin, 0))
+        if applied >= self.newest:
             self._behind, self._followed = None, True
         else:
             # A log comes in its order: what is missing is younger than what is here.
-            since = self._behind or (self._newest if self._followed else self.level)
-            self._behind = max(applied, since) or self._newest
+            since = self._behind or (self.newest if self._followed else self.level)
+            self._behind = max(applied, since) or self.newest

@@ -103,7 +103,7 @@ class Membership:
         self._elsewhere: dict[str, Ring] = {}  # the rings of other regions
         # All of them, and whether any is sharded: looked at in each event.
         self.known_rings: Mapping[str, Ring] = {}
-        self._anywhere_sharded = False
+        self.anywhere_sharded = False  # whether in some region nobody relays what others have written
         # By way of which regions changes get to others, as all regions have it; None: as each node is configured.
         self.topology: Topology | None = None
         # Regions that were expelled: only nodes of theirs can bring their rings back.
@@ -155,14 +155,9 @@ class Membership:
         return self.ring is not None and self.ring.sharded
 
     @property
-    def anywhere_sharded(self) -> bool:
-        """Whether in some region nobody relays what others have written."""
-        return self._anywhere_sharded
-
-    @property
     def relays_logs(self) -> bool:
         """Whether every region can relay every log."""
-        return not (self._anywhere_sharded or self.residency.active)
+        return not (self.anywhere_sharded or self.residency.active)
 
     @property
     def placement(self) -> PlacementRule:
@@ -473,7 +468,7 @@ class Membership:
 
     def _note_rings(self) -> None:
         self.known_rings = {**self._elsewhere, **({self.ring.region: self.ring} if self.ring is not None else {})}
-        self._anywhere_sharded = any(ring.sharded for ring in self.known_rings.values())
+        self.anywhere_sharded = any(ring.sharded for ring in self.known_rings.values())
 
     def _learn(self, now: float, link: Link, document: bytes) -> None:
         # Every neighbour tells a ring: to look through it once is enough.
