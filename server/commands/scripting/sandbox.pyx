@@ -6,6 +6,7 @@ from libc.stddef cimport ptrdiff_t
 from libc.stdint cimport SIZE_MAX, uint32_t
 from libc.string cimport memcpy, strcmp, strlen
 from libc.time cimport CLOCKS_PER_SEC, clock
+from posix.stdlib cimport nrand48
 from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
 from everwrite.server.commands.scripting.binary cimport push_bit, push_cmsgpack, push_struct
@@ -19,9 +20,6 @@ from everwrite.server.commands.scripting.lua cimport (
 )
 from everwrite.server.commands.scripting.patterns cimport add_pattern_functions
 from everwrite.util.coding cimport Slice, buffer_slice
-
-cdef extern from "<stdlib.h>" nogil:
-    long nrand48(unsigned short* state)
 
 cdef enum:
     # Source is fed to the parser in such pieces, with a look at the clock between them: some input is quadratic.

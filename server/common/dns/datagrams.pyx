@@ -9,6 +9,7 @@ from libc.errno cimport EAGAIN, ENOBUFS, errno
 from libc.stdint cimport uint8_t, uint16_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy
+from posix.uio cimport iovec
 
 cimport cython
 
@@ -61,10 +62,6 @@ cdef extern from *:
     }
     """
     ctypedef unsigned int socklen_t
-
-    struct iovec:
-        void* iov_base
-        size_t iov_len
 
     struct msghdr:
         void* msg_name

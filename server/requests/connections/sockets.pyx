@@ -5,6 +5,7 @@ from libc.stdint cimport int64_t, uint16_t
 from libc.stdio cimport snprintf
 from libc.string cimport memset, strlen
 from posix.time cimport timespec
+from posix.uio cimport iovec
 from posix.unistd cimport close
 
 from everwrite.server.common.util.poller cimport Interest, poller_add, poller_change
@@ -23,9 +24,6 @@ cdef extern from "<sys/socket.h>" nogil:
         unsigned short ss_family
 
     int accept4(int listener, sockaddr* address, socklen_t* size, int flags)
-    cdef struct iovec:
-        void* iov_base
-        size_t iov_len
 
     cdef struct msghdr:
         iovec* msg_iov

@@ -8,6 +8,7 @@ from libc.errno cimport EAGAIN, EINTR, errno
 from libc.stdint cimport int64_t
 from libc.string cimport memcpy
 
+from everwrite.server.common.util.poller cimport pollfd
 from everwrite.server.common.util.tls_session cimport RECORD_BYTES, TlsSession
 from everwrite.server.requests.connections.connection cimport Connection, output_waiting
 from everwrite.server.requests.connections.sockets cimport (
@@ -20,11 +21,6 @@ import ssl
 
 
 cdef extern from "<poll.h>" nogil:
-    cdef struct pollfd:
-        int fd
-        short events
-        short revents
-
     int poll(pollfd* descriptors, unsigned long count, int timeout_ms)
     short POLLRDHUP
 
