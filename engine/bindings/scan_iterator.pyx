@@ -13,17 +13,7 @@ from everwrite.crdt.state cimport (
 from everwrite.types.strings.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
-    Buffer,
-    Slice,
-    buffer_free,
-    buffer_init,
-    buffer_reserve,
-    buffer_slice,
-    load_u32,
-    put_bytes,
-    slice_compare,
-    slice_equal,
-    slice_of,
+    Buffer, Slice, buffer_free, buffer_reserve, buffer_slice, load_u32, put_bytes, slice_compare, slice_equal, slice_of,
     store_u32,
 )
 from everwrite.util.status cimport Status, fault_corrupt
@@ -43,10 +33,6 @@ cdef class Scan:
     """An iterator over a range of registers and counters. Made by `Database.scan`."""
 
     def __cinit__(self):
-        buffer_init(&self.lower)
-        buffer_init(&self.upper)
-        buffer_init(&self.chunk)
-        buffer_init(&self.resume)
         head_init(&self.head)
         # Of no store, until `open_scan` says which.
         self.ended = True

@@ -28,8 +28,8 @@ from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.sorted_run cimport RunRecord, run_read
 from everwrite.types.streams.pending_index cimport pending_index_check
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, load_u32_big, load_u64,
-    load_u64_big, put_bytes, put_u8, reader_left, slice_compare, slice_equal, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_slice, get_slice, get_u8, load_u32_big, load_u64, load_u64_big,
+    put_bytes, put_u8, reader_left, slice_compare, slice_equal, slice_of,
 )
 from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES
@@ -110,8 +110,6 @@ cdef class _Level:
 
     def __cinit__(self, FrozenStore store not None):
         self.store = store
-        buffer_init(&self.prefix)
-        buffer_init(&self.below)
 
     def __dealloc__(self):
         buffer_free(&self.prefix)
@@ -249,8 +247,6 @@ cdef class _Census:
         self.level = _Level(store)
         head_init(&self.head)
         element_init(&self.element)
-        buffer_init(&self.group)
-        buffer_init(&self.creation)
 
     def __dealloc__(self):
         head_free(&self.head)

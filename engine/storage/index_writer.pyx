@@ -26,7 +26,7 @@ from everwrite.storage.table_format cimport (
     index_location_bits,
     load_word,
 )
-from everwrite.util.coding cimport buffer_free, buffer_init, buffer_reserve, put_bytes, store_u64
+from everwrite.util.coding cimport buffer_free, buffer_reserve, put_bytes, store_u64
 from everwrite.util.status cimport Status, fault_corrupt
 
 cdef enum:
@@ -141,8 +141,6 @@ cdef class IndexWriter:
 
     def __cinit__(self, *args):
         self.file = -1
-        buffer_init(&self.entries)
-        buffer_init(&self.page)
 
     def __init__(self, Files files not None, bytes scratch not None, size_t capacity):
         self.files = files

@@ -29,17 +29,7 @@ from everwrite.storage.table_format cimport (
 )
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
-    Buffer,
-    Reader,
-    buffer_free,
-    buffer_init,
-    buffer_reserve,
-    get_slice,
-    get_varint,
-    load_u32,
-    load_u64,
-    put_bytes,
-    reader_of,
+    Buffer, Reader, buffer_free, buffer_reserve, get_slice, get_varint, load_u32, load_u64, put_bytes, reader_of,
     slice_of,
 )
 from everwrite.util.compression cimport Zstd
@@ -105,10 +95,6 @@ cdef class TableScan:
 
     def __cinit__(self, *args):
         self.file = -1
-        buffer_init(&self.window)
-        buffer_init(&self.apart)
-        buffer_init(&self.content)
-        buffer_init(&self.frames)
 
     def __init__(self, Files files not None, path):
         cdef bytes raw = os.fsencode(path)

@@ -78,13 +78,6 @@ cdef class TableWriter:
 
     def __cinit__(self, *args, **kwargs):
         self.file = -1
-        buffer_init(&self.pending)
-        buffer_init(&self.block)
-        buffer_init(&self.offsets)
-        buffer_init(&self.frame)
-        buffer_init(&self.directory)
-        buffer_init(&self.smallest)
-        buffer_init(&self.largest)
 
     def __dealloc__(self):
         if self.file >= 0:

@@ -41,20 +41,8 @@ from everwrite.storage.table_reader cimport HashCursor, hash_cursor_free, hash_c
 from everwrite.storage.versions cimport Version
 from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
-    Buffer,
-    Reader,
-    Slice,
-    buffer_free,
-    buffer_init,
-    buffer_slice,
-    load_u64,
-    put_bytes,
-    put_u8,
-    put_u32,
-    put_u64,
-    reader_left,
-    reader_of,
-    slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_slice, load_u64, put_bytes, put_u8, put_u32, put_u64, reader_left,
+    reader_of, slice_of,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.pins cimport counted_hold, counted_release
@@ -112,12 +100,6 @@ cdef class _Leaves:
     cdef Horizon horizon         # unless it is None, contexts count, as far as it doesn't cover them
     cdef Lsm elements            # unless it is None, the sums of collections are recounted from it
     cdef Sum* sums
-
-    def __cinit__(self):
-        buffer_init(&self.items)
-        buffer_init(&self.names)
-        buffer_init(&self.start)
-        self.sums = NULL
 
     def __init__(self, PlacementRule placement not None, leaves, horizon, bint summed, KeyFilter withheld=None):
         self.placement, self.withheld = placement, withheld or None

@@ -26,8 +26,7 @@ from everwrite.replica.sending.recent_batches cimport RecentBatch
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, put_slice, reader_left,
-    reader_of, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_slice, get_slice, put_bytes, put_slice, reader_left, reader_of, slice_of,
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
 
@@ -135,10 +134,6 @@ cdef class Stream:
         vector_init(&self.since)
         vector_init(&self.handed_out)
         vector_init(&self.told)
-        buffer_init(&self.body)
-        buffer_init(&self.spans)
-        buffer_init(&self.group)
-        self.wanted = NULL
         self.shown = {}
         self.waiting = []
 

@@ -57,8 +57,6 @@ cdef object raise_horizon(Keyspace keys, horizon, holders, bytes scope):
 cdef class Settling:
     def __cinit__(self, Horizon horizon not None, PartitionSet scope):
         head_init(&self.horizon)
-        buffer_init(&self.empty)
-        buffer_init(&self.start)
         self.horizons, self.scope = horizon, scope
         if put_u8(&self.start, SPACE_USER) != 0:
             raise MemoryError("out of memory for a horizon")
@@ -95,7 +93,6 @@ cdef class Settler:
         self.keys = keys
         self.repair_queue = RepairQueue(keys)
         self.settlings = {}
-        buffer_init(&self.noted)
 
     def __dealloc__(self):
         buffer_free(&self.noted)

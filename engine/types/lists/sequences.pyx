@@ -13,9 +13,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_slice, malloc_zeroed, put_bytes, put_u8, slice_of,
-)
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_slice, malloc_zeroed, put_bytes, put_u8, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 from everwrite.crdt.positions import renumbering
@@ -26,10 +24,6 @@ cdef class Sequences:
 
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys
-        buffer_init(&self.left_name)
-        buffer_init(&self.right_name)
-        buffer_init(&self.item_name)
-        buffer_init(&self.popped)
 
     def __dealloc__(self):
         buffer_free(&self.left_name)

@@ -13,7 +13,7 @@ from everwrite.server.requests.connections.connection cimport PENDING_DISK, PEND
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.pending cimport pending_enter
 from everwrite.server.requests.reactor.readahead cimport Readahead
-from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_bytes
+from everwrite.util.coding cimport Slice, buffer_free, put_bytes
 
 cdef enum DiskWaitTuning:
     DISK_POLL_NS_MIN = 100_000
@@ -111,8 +111,6 @@ cdef class DiskWaits:
         self.store, self.on_damage = store, on_damage
         self.connections = connections
         self.readahead = Readahead(store)
-        buffer_init(&self.parked)
-        buffer_init(&self.claims)
 
     def __dealloc__(self):
         buffer_free(&self.parked)

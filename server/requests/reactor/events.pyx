@@ -30,7 +30,7 @@ from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QU
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_u8, slice_equal, slice_of,
+    Buffer, Slice, buffer_free, buffer_slice, empty_slice, put_bytes, put_u8, slice_equal, slice_of,
 )
 from everwrite.util.status cimport Status
 
@@ -152,9 +152,6 @@ cdef class Events:
         self.pending = deque()
         self.pending_by_client = {}
         self.undeclared = set()
-        buffer_init(&self.existed)
-        buffer_init(&self.expiry_cursor)
-        buffer_init(&self.preload_cursor)
 
     def __dealloc__(self):
         buffer_free(&self.existed)

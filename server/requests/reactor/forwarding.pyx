@@ -38,7 +38,7 @@ from everwrite.server.requests.routing.routes cimport (
     TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT,
 )
 from everwrite.server.requests.routing.shared_batches cimport SharedBatches
-from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
+from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, put_bytes, slice_of
 
 cdef enum:
     RUN_BYTES_MAX = 1 << 20
@@ -64,10 +64,7 @@ cdef class Forwarder:
         self.transactions = admission.transactions
         self.reads = reads
         self.blocking = blocking
-        buffer_init(&self.built)
-        buffer_init(&self.queued)
         parser_init(&self.scout)
-        buffer_init(&self.wrapped)
         self.caching = Caching()
         self.caching.databases = self.levels.databases
         self.queue = ForwardQueue(self.connections, self.levels, self.routes, reads, self.caching)

@@ -213,9 +213,6 @@ cdef class Blocking:
         self.timeouts = []
         self.outbox = deque()
         parser_init(&self.parser)
-        buffer_init(&self.space)
-        buffer_init(&self.signals)
-        buffer_init(&self.woken)
         for index, row in enumerate(TABLE):
             if "@list" in row.categories or "@sortedset" in row.categories:
                 self.kinds[index] = KIND_SEQUENCE if "@list" in row.categories else KIND_SORTED_SET

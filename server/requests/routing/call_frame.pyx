@@ -7,7 +7,7 @@ from libc.stdlib cimport calloc, free
 from everwrite.crdt.clock cimport vector_free, vector_init
 from everwrite.server.commands.handlers.noop_writes cimport NOOP_RUNS, NoopRun
 from everwrite.server.requests.routing.levels cimport Levels
-from everwrite.util.coding cimport buffer_free, buffer_init
+from everwrite.util.coding cimport buffer_free
 
 
 @cython.final
@@ -16,8 +16,6 @@ cdef class CallFrame:
     None."""
 
     def __cinit__(self, Levels levels not None, host):
-        buffer_init(&self.retry)
-        buffer_init(&self.scratch)
         vector_init(&self.seen)
         self.host = host
         self.call.host = NULL if host is None else <PyObject*>host
