@@ -2,7 +2,7 @@
 
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
-from libc.string cimport memcmp, memmove, memset, strlen
+from libc.string cimport memcmp, memmove, memset
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
 
@@ -22,7 +22,7 @@ from everwrite.server.requests.routing.forward_queue cimport MEMBER_GONE, NO_MEM
 from everwrite.server.requests.routing.levels cimport FLAG_UNORDERED
 from everwrite.server.requests.routing.pacing cimport Pacing
 from everwrite.server.requests.routing.peer_replies cimport (
-    OUTCOME_DEPOSED, OUTCOME_NOT_RUN, OUTCOME_READ_TIMEOUT, OUTCOME_UNROUTED, outcome_of,
+    OUTCOME_DEPOSED, OUTCOME_NOT_RUN, OUTCOME_READ_TIMEOUT, OUTCOME_UNROUTED, has_marker, outcome_of,
 )
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
 from everwrite.server.requests.routing.routes cimport FIRST_AWAY, member_bit
@@ -60,10 +60,9 @@ cdef inline bint _was_not_run(Slice reply) noexcept nogil:
 
 cdef inline bint _belongs_to_sender(const Slot* slot, Slice reply) noexcept nogil:
     """Whether a home has stopped a script at a regional key (traces.py), and no later command would overtake it."""
-    cdef const char* text = b"-CROSSSLOT a script at its home"
     if reply.data[0] != b"-" or slot.next != NULL or slot.flags & FLAG_UNORDERED:
         return False
-    return reply.size > strlen(text) and memcmp(reply.data, text, strlen(text)) == 0
+    return has_marker(reply, b"-CROSSSLOT a script at its home")
 
 
 cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:

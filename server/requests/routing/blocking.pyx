@@ -4,7 +4,6 @@ cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
-from libc.string cimport memcmp
 
 from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
 from everwrite.crdt.key_map cimport view_of
@@ -34,7 +33,7 @@ from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.peer_replies cimport (
-    OUTCOME_BLOCKS, OUTCOME_NO_HOME, OUTCOME_UNROUTED, outcome_of,
+    OUTCOME_BLOCKS, OUTCOME_NO_HOME, OUTCOME_UNROUTED, has_marker, outcome_of,
 )
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE
 from everwrite.server.requests.routing.reservations cimport Reservations
@@ -82,10 +81,6 @@ cdef bytes MALFORMED = b"-ERR the request to wait for a blocking command is malf
 # database, the database is DATABASES and the id precedes the command.
 _HEADER = struct.Struct("<qB?")
 _INSTANCE = struct.Struct("<I")
-
-
-cdef inline bint _begins_with(const Buffer* reply, const char* text, size_t size) noexcept nogil:
-    return reply.size > size and memcmp(reply.data, text, size) == 0
 
 
 cdef bytes _timeout_reply(const Connection* c):
@@ -664,7 +659,7 @@ cdef class Blocking:
                     trial = TRIAL_PROCEEDS      # its own attempt waits for the disk, and may block again
                 elif call.blocks:
                     trial = TRIAL_BLOCKS
-                elif not writes and _begins_with(&output, b"-WRONGTYPE", 10):
+                elif not writes and has_marker(buffer_slice(&output), b"-WRONGTYPE"):
                     trial = TRIAL_WRONG_TYPE
                 if writes:
                     atomic_rollback(self.store.keyspace)

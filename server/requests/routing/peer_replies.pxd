@@ -4,6 +4,8 @@ The peer protocol carries plain RESP replies, so these outcomes travel as errors
 by a fixed beginning, which is part of that protocol. They are written and recognized only here.
 """
 
+from libc.string cimport memcmp, strlen
+
 from everwrite.util.coding cimport Slice
 
 
@@ -25,3 +27,7 @@ cdef const char* TOO_LATE
 cdef const char* LEASE_LOST
 
 cdef int outcome_of(Slice reply) noexcept nogil
+
+
+cdef inline bint has_marker(Slice reply, const char* marker) noexcept nogil:
+    return reply.size > strlen(marker) and memcmp(reply.data, marker, strlen(marker)) == 0

@@ -1,7 +1,5 @@
 """Replies that a forwarding node acts on; see peer_replies.pxd."""
 
-from libc.string cimport memcmp, strlen
-
 from everwrite.util.coding cimport Slice
 
 GONE = (
@@ -19,21 +17,17 @@ LEASE_LOST = (
 )
 
 
-cdef inline bint _has_marker(Slice reply, const char* marker) noexcept nogil:
-    return reply.size > strlen(marker) and memcmp(reply.data, marker, strlen(marker)) == 0
-
-
 cdef int outcome_of(Slice reply) noexcept nogil:
     if reply.size == 0 or reply.data[0] != c'-':
         return OUTCOME_FINAL
-    if _has_marker(reply, b"-BLOCKS "):
+    if has_marker(reply, b"-BLOCKS "):
         return OUTCOME_BLOCKS
-    if _has_marker(reply, b"-UNAVAILABLE no node"):
+    if has_marker(reply, b"-UNAVAILABLE no node"):
         return OUTCOME_UNROUTED
-    if _has_marker(reply, b"-LOADING the home ") or _has_marker(reply, b"-WRITETIMEOUT the home "):
+    if has_marker(reply, b"-LOADING the home ") or has_marker(reply, b"-WRITETIMEOUT the home "):
         return OUTCOME_NO_HOME
-    if _has_marker(reply, b"-READTIMEOUT"):
+    if has_marker(reply, b"-READTIMEOUT"):
         return OUTCOME_READ_TIMEOUT
-    if _has_marker(reply, b"-UNAVAILABLE") or _has_marker(reply, b"-LOADING") or _has_marker(reply, b"-OVERLOADED"):
+    if has_marker(reply, b"-UNAVAILABLE") or has_marker(reply, b"-LOADING") or has_marker(reply, b"-OVERLOADED"):
         return OUTCOME_NOT_RUN
-    return OUTCOME_DEPOSED if _has_marker(reply, b"-WRITETIMEOUT the leader lost") else OUTCOME_FINAL
+    return OUTCOME_DEPOSED if has_marker(reply, b"-WRITETIMEOUT the leader lost") else OUTCOME_FINAL
