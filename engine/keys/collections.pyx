@@ -10,6 +10,7 @@ from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_end, kept_fraction, next_total, put_element, put_removals, sum_checked,
 )
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content
 from everwrite.types.hashes.field_ttls cimport (
     begin_fields, increment_field, load_field, put_field_removal, put_field_ttl,
 )
@@ -41,7 +42,8 @@ cdef int _put_elements(
                 keys, kind, items[i * step], ELEMENT_WRITE, items[i * step + 1] if with_values else empty_slice(), 0,
                 replaces,
             )
-        if status >= 0 and with_values:
+        # The TTL of a field that is only hidden returns with it.
+        if status >= 0 and with_values and not (keys.expired and hides_expired_content(keys)):
             status = put_field_ttl(keys, items[i * step], 0)
     status = status or delta_end(keys)
     if status == Status.OK:

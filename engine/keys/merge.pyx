@@ -17,9 +17,9 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_LAST, KIND_STRING, SHOWN_KINDS, SPACE_USER,
-    TTL_EVICTED, Collection, Head, Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection,
-    head_context, head_count, head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind,
+    CREATION_NAME, ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_STRING, SHOWN_KINDS, SPACE_USER, TTL_EVICTED,
+    Collection, Head, Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context,
+    head_count, head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind,
     head_partial_deadline, head_row, head_string_live, head_ttl_dot, head_write_dot, put_expiry_key, reset_row,
     rows_insert_at,
 )
@@ -51,9 +51,7 @@ from everwrite.keys.sizes cimport describe_head
 from everwrite.keys.swept cimport is_sweep_offered
 from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.ttl.expiry cimport ENDING_MARK, note_ending
-from everwrite.keys.ttl.hidden_writes cimport (
-    clear_hidden, has_dependent_writes, hide_writes, reveal_sides, reveal_writes, split_named,
-)
+from everwrite.keys.ttl.hidden_writes cimport clear_hidden, hide_writes, reveal_sides, reveal_writes, split_named
 from everwrite.keys.ttl.sealed_runs cimport restore_runs
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport (
@@ -278,16 +276,13 @@ cdef int _expose_to_delta(Keyspace keys, const Change* change, uint64_t* cuts) n
     """Reveal the hidden writes that a delta may remove or add to. Its writer may have seen them."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
-    cdef int kind, kinds = 0
-    while part_next(&r, &part) == 1:
-        if part.tag == PART_CLEAR:
-            for kind in range(KIND_LAST):
-                kinds |= has_dependent_writes(kind) << kind
-        elif part.tag == PART_ELEMENT and TRAITS[part.kind].rights and part.name.size >= CREATION_NAME:
-            creation = Dot(load_u64_big(part.name.data), load_u64_big(part.name.data + 8))
-            kinds |= is_hidden_write(&keys.head, creation) << part.kind
-    cuts[0] = 1 if kinds else cuts[0]    # no head's, so that all elements are split again
-    return reveal_sides(keys, kinds) or split_named(keys, change, NULL, True)
+    cdef int status = Status.OK
+    while status == Status.OK and part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT and TRAITS[part.kind].rights and part.name.size >= CREATION_NAME:
+            status = reveal_writes(keys, NULL, Dot(load_u64_big(part.name.data), load_u64_big(part.name.data + 8)))
+        if part.tag == PART_CLEAR or (part.tag == PART_ELEMENT and TRAITS[part.kind].rights):
+            cuts[0] = 1     # no head's, so that all elements are split again
+    return status or split_named(keys, change, NULL, True)
 
 
 cdef int _follow_cuts(Keyspace keys, const Change* change, uint64_t before, bint hid_elements) noexcept nogil:
@@ -296,12 +291,12 @@ cdef int _follow_cuts(Keyspace keys, const Change* change, uint64_t before, bint
     cdef bint is_hidden = is_hidden_write(head, change.dot)
     cdef int at, i, status = Status.OK
     if head.lifetime.cuts != before or change.flags & CHANGE_FULL_STATE:
-        status = reveal_writes(keys, head) or hide_writes(keys, head)
+        status = reveal_writes(keys, head, Dot(0, 0)) or hide_writes(keys, head)
     elif is_hidden or hid_elements:
         status = split_named(keys, change, head, not is_hidden)
     if head_find(&keys.head, KIND_HIDDEN) != NULL and head_count(&keys.head, KIND_HIDDEN) == 0:
         # Only pointers can be left, and floors, which go back to their elements.
-        status = status or reveal_sides(keys, SHOWN_KINDS) or reveal_writes(keys, NULL)
+        status = status or reveal_sides(keys) or reveal_writes(keys, NULL, Dot(0, 0))
         at = head_find(&keys.head, KIND_HIDDEN) - &keys.head.collections[0]
         keys.head.collection_count -= 1
         for i in range(at, keys.head.collection_count):
@@ -415,9 +410,11 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 status = join_expiry(&keys.head, part.over, 0)
         elif part.tag == PART_CLEAR:
             # What its writer had hidden may show here, and the other way round.
-            status = sweep_kinds(keys, SHOWN_KINDS if part.kind == 1 << KIND_HIDDEN else part.kind, &seen, NULL)
-            status = status or (clear_hidden(keys, part.kind, &seen) if head_count(&keys.head, KIND_HIDDEN) else 0)
-            if part.kind != 1 << KIND_HIDDEN:
+            status = clear_hidden(keys, part.kind, &seen) if head_count(&keys.head, KIND_HIDDEN) else Status.OK
+            if part.kind == 1 << KIND_HIDDEN:
+                status = status or sweep_kinds(keys, SHOWN_KINDS, &seen, NULL)
+            else:
+                status = status or sweep_kinds(keys, part.kind, &seen, NULL)
                 ended.has_lost = ended.kind and ended.checksum != keys.head.sum.low
         elif part.tag == PART_ELEMENT:
             status = 0
@@ -620,7 +617,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     _prepare_join(&keys.theirs)
     status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
     if status == Status.OK and not is_sweep_offered():
-        status = reveal_sides(keys, SHOWN_KINDS)
+        status = reveal_sides(keys)
     if status < 0:
         return status
     elements = slice_of(r.at, reader_left(&r))

@@ -24,7 +24,8 @@ cdef enum LifetimeAction:
 
 cdef enum:
     ENTRY_BYTES_MAX = 72
-    RESTORED_SLOT = 1 << 20     # of a copy from the archive; see keys/ttl/sealed_runs.pxd
+    ADOPTED_SLOT = 1 << 19      # and above; see keys/ttl/sealed_runs.pxd
+    RESTORED_SLOT = 1 << 20
     DERIVED_ENTRIES = 3     # a record has room for so many behind its own; see lifetimes.pxd
 
 # Masks of roles.
@@ -37,7 +38,7 @@ cdef enum:
 
 
 cdef inline bint is_sealed(const TtlEntry* entry) noexcept nogil:
-    """Changes must name such an entry. One that has overtaken the removal of its writes would reveal them all."""
+    """Whether it covers many lifetimes. A change must name it to remove it, or it might reveal them all."""
     return entry.role >= ROLE_SEALED_RUN and entry.life.timestamp == 0
 
 

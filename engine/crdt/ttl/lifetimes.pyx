@@ -9,7 +9,7 @@ from everwrite.crdt.state cimport (
     ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_SUMMARY, ROLE_TICK, ROLE_TTL, Head, Lifetime, Row,
     TtlEntry, earlier_total, head_is_fold, register_deadline,
 )
-from everwrite.crdt.ttl.entries cimport DERIVED_ENTRIES, is_sealed, ttl_entry
+from everwrite.crdt.ttl.entries cimport ADOPTED_SLOT, DERIVED_ENTRIES, RESTORED_SLOT, is_sealed, ttl_entry
 from everwrite.util.coding cimport empty_slice, slice_of
 from everwrite.util.hashing cimport hash64
 
@@ -42,11 +42,19 @@ cdef inline uint64_t _last_of(const TtlEntry* run) noexcept nogil:
     return UINT64_MAX if run.role == ROLE_OPEN_RUN else run.dot.timestamp if run.role == ROLE_RUN else run.upto
 
 
+cdef inline int _rank_of(const TtlEntry* run) noexcept nogil:
+    if run.role == ROLE_CLAIM:
+        return 2 if ADOPTED_SLOT <= run.slot < RESTORED_SLOT else 0
+    return 1 if is_sealed(run) or run.role == ROLE_OPEN_RUN else 3
+
+
 cdef inline bint _precedes(const TtlEntry* run, const TtlEntry* other) noexcept nogil:
-    """Of two that cover a write: a run of its own store wins, and else the longer claim or the newer one."""
-    if run.role == other.role == ROLE_CLAIM:
+    """Of two that cover a write: the higher rank wins, and else the longer or newer claim, or the later run."""
+    if _rank_of(run) != _rank_of(other):
+        return _rank_of(run) > _rank_of(other)
+    if run.role == ROLE_CLAIM:
         return run.deadline > other.deadline or (run.deadline == other.deadline and dot_compare(run.dot, other.dot) > 0)
-    return other.role == ROLE_CLAIM or (run.role != ROLE_CLAIM and run.since + is_sealed(other) > other.since)
+    return run.since > other.since
 
 
 cdef TtlEntry* _run_of(const Head* head, Dot write) noexcept nogil:

@@ -387,6 +387,9 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
             removed += <int>_removal_work(keys)
             status = _remove_any_size(keys, indexed_key(buffer_slice(&due)), bound != NULL)
         waiting += removed == removed_before
+        # A tick may have indexed the key behind this iterator.
+        if 0 < head_hidden_deadline(&keys.head) < first_left:
+            next_look, first_left = min(next_look, now + RESCAN_MS), head_hidden_deadline(&keys.head)
         if status >= 0:
             status = keys.lsm.next(it)
     keys.lsm.iterator_free(it)

@@ -4,6 +4,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.kind_traits cimport DATA_TYPES, element_name_fits
+from everwrite.crdt.scores cimport store_sortable
 from everwrite.crdt.state cimport (
     ARCHIVED_NAME, ARCHIVED_RUN, EMPTY_TAG, HIDDEN_WRITE, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING,
     ROLE_CLAIM, ROLE_SEALED_RUN, TAG_AT, Element,
@@ -11,7 +12,7 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_next
-from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_u8, slice_of, store_u32_big
+from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_u8, slice_of
 
 import struct
 
@@ -68,8 +69,7 @@ cdef class EndedStatePart(DataType):
 
 cdef int put_u64_big(Buffer* into, uint64_t value) noexcept nogil:
     cdef uint8_t field[8]
-    store_u32_big(field, value >> 32)
-    store_u32_big(field + 4, value & 0xFFFFFFFFU)
+    store_sortable(field, value)
     return put_bytes(into, field, 8)
 
 

@@ -11,5 +11,5 @@ cdef enum:
 # All of them, and whatever else the store has seen of the elements.
 cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil
 cdef int put_hidden_string(Keyspace keys, bint with_register) noexcept nogil
-# Some of the elements' writes before their run's cut. Returns 1 if it has not looked at all.
+# The elements' writes before their run's cut. Returns 1 if some remain.
 cdef int put_cut_elements(Keyspace keys) noexcept nogil

@@ -5,6 +5,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
     ARCHIVED_RUN, EMPTY_TAG, HIDDEN_WRITE, KIND_HIDDEN, TAG_AT, Element, Head, Row, element_has_increments,
     element_live, head_count,
@@ -47,7 +48,7 @@ cdef bint _keep_cut_writes(const Head* head, Element* element, Slice name) noexc
 
 
 cdef int _put_sides(Keyspace keys, size_t bytes_max) noexcept nogil:
-    """The removals of what is cut, or with `bytes_max` 0 the resets of all increments. 1 if some are left."""
+    """Remove what is cut of the hidden sides, and return 1 if some remains. With `bytes_max` 0, reset all totals."""
     cdef Walk walk
     cdef Slice name, own
     cdef int status = keys.walk_elements(KIND_HIDDEN, &walk)
@@ -59,6 +60,8 @@ cdef int _put_sides(Keyspace keys, size_t bytes_max) noexcept nogil:
         status, own = walk_element(&walk, keys.lsm, &keys.element), slice_of(name.data + 1, name.size - 1)
         if status == Status.OK and bytes_max and _keep_cut_writes(&keys.head, &keys.element, name):
             status = put_element(keys, name.data[0], own, 0, empty_slice(), 0, True)
+            # Merging the removal of a bounded counter's creation visits all elements that the change names.
+            bytes_max = max(bytes_max - min(bytes_max, 512 * TRAITS[name.data[0]].rights), 1)
         elif status == Status.OK and not bytes_max and element_has_increments(&keys.element):
             status = put_element_reset(&keys.delta, name.data[0], own, &keys.element)
     walk_free(&walk, keys.lsm)

@@ -4,7 +4,7 @@ from libc.stdint cimport uint8_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport ELEMENT_TOTAL, PART_ELEMENT, Change, Part, dot_at, part_next
-from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.join cimport Seen, has_dot, join_rows, keep_total, seen_covers
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
@@ -190,7 +190,7 @@ cdef int _split_element(Keyspace keys, Splitter* splitter, int kind, Slice name,
     return status or _store_side(keys, splitter, True) or _store_side(keys, splitter, False)
 
 
-cdef int _split_kinds(Keyspace keys, int kinds, const Head* rule) noexcept nogil:
+cdef int _split_kinds(Keyspace keys, const Head* rule) noexcept nogil:
     """Walk the shown sides or, without a rule, the hidden ones."""
     cdef Splitter splitter
     cdef Walk walk
@@ -199,7 +199,7 @@ cdef int _split_kinds(Keyspace keys, int kinds, const Head* rule) noexcept nogil
     _splitter_init(&splitter, rule)
     for kind in range(KIND_SET, KIND_LAST + 1):
         walked = KIND_HIDDEN if rule == NULL else kind
-        if status or not (kinds >> kind & 1 and can_hide(kind)) or head_find(&keys.head, walked) == NULL:
+        if status or not can_hide(kind) or head_find(&keys.head, walked) == NULL:
             continue
         status = keys.walk_elements(walked, &walk) or (Status.OK if rule else seek_hidden(&walk, kind, Dot(0, 0)))
         while status >= 0 and (
@@ -212,14 +212,14 @@ cdef int _split_kinds(Keyspace keys, int kinds, const Head* rule) noexcept nogil
 
 
 cdef int hide_writes(Keyspace keys, const Head* rule) noexcept nogil:
-    return _split_kinds(keys, -1 if rule.lifetime.first_ended else 0, rule)
+    return _split_kinds(keys, rule) if rule.lifetime.first_ended else Status.OK
 
 
-cdef int reveal_sides(Keyspace keys, int kinds) noexcept nogil:
-    return _split_kinds(keys, kinds, NULL)
+cdef int reveal_sides(Keyspace keys) noexcept nogil:
+    return _split_kinds(keys, NULL)
 
 
-cdef int reveal_writes(Keyspace keys, const Head* rule) noexcept nogil:
+cdef int reveal_writes(Keyspace keys, const Head* rule, Dot only) noexcept nogil:
     cdef Splitter splitter
     cdef Walk walk
     cdef Slice name, own
@@ -228,9 +228,11 @@ cdef int reveal_writes(Keyspace keys, const Head* rule) noexcept nogil:
     if head_find(&keys.head, KIND_HIDDEN) == NULL:
         return Status.OK
     _splitter_init(&splitter, rule)
-    cdef int status = keys.walk_elements(KIND_HIDDEN, &walk) or seek_hidden(&walk, HIDDEN_WRITE, Dot(0, 0))
+    cdef int status = keys.walk_elements(KIND_HIDDEN, &walk) or seek_hidden(&walk, HIDDEN_WRITE, only)
     while status >= 0 and (status := next_hidden(keys, &walk, HIDDEN_WRITE, &name)) > 0:
         place, tag, own = place_of(name), name.data[TAG_AT], slice_of(name.data + TAG_AT + 1, name.size - TAG_AT - 1)
+        if only.origin and dot_compare(place, only):
+            break
         if rule != NULL and is_hidden_write(rule, place):
             status = seek_hidden(&walk, HIDDEN_WRITE, Dot(place.origin, next_boundary(rule, place.timestamp)))
         else:
@@ -239,7 +241,7 @@ cdef int reveal_writes(Keyspace keys, const Head* rule) noexcept nogil:
             status = status or _split_element(keys, &splitter, tag & ~EMPTY_TAG, own, tag < EMPTY_TAG)
     walk_free(&walk, keys.lsm)
     _splitter_free(&splitter)
-    return status
+    return min(status, 0)
 
 
 cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint only_joined) noexcept nogil:
@@ -298,5 +300,7 @@ cdef int clear_hidden(Keyspace keys, int kinds, const Seen* seen) noexcept nogil
                     element_clear(&keys.their_element)
                     status = min(keys.load_element(KIND_HIDDEN, name), 0)
                     status = status or merge_element(keys, KIND_HIDDEN, True, seen)
+                elif tag >= EMPTY_TAG and has_dependent_writes(tag - EMPTY_TAG):
+                    status = reveal_writes(keys, NULL, place_of(name))
     walk_free(&walk, keys.lsm)
     return min(status, 0)

@@ -15,7 +15,9 @@ from everwrite.crdt.state cimport (
     TTL_EVICTED, YIELD_MARK, Head, Lifetime, Row, TtlEntry, head_count, head_deadline, head_evicted, head_hides_writes,
     head_is_fold, head_kind, register_deadline, rows_find,
 )
-from everwrite.crdt.ttl.entries cimport ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, has_ttl_entry_of
+from everwrite.crdt.ttl.entries cimport (
+    ADOPTED_SLOT, ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, has_ttl_entry_of,
+)
 from everwrite.crdt.ttl.lifetimes cimport (
     cut_of_run, hide_string, is_same_life, is_same_store, is_ttl_of, newest_added, register_run, remaining_run,
     timestamp_at,
@@ -27,7 +29,7 @@ from everwrite.keys.ttl.hidden_removals cimport put_cut_elements, put_hidden_rem
 from everwrite.keys.ttl.record_edits cimport (
     RecordEdit, add_entry, begin_edit, drop_unused_entries, end_edit, has_unstable_drop, is_stable_dot, replace_all,
 )
-from everwrite.keys.ttl.sealed_runs cimport put_ended_runs, seal_runs
+from everwrite.keys.ttl.sealed_runs cimport adopt_runs, put_ended_runs, seal_runs
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, reader_of, slice_equal
 from everwrite.util.status cimport Status
 
@@ -203,7 +205,8 @@ cdef void _claim(Keyspace keys, RecordEdit* edit, Dot life, uint64_t end, int64_
     for i in range(keys.head.record.count if deadline > edit.now_ms else 0):
         claim = &keys.head.record.entries[i]
         if claim.role == ROLE_CLAIM and claim.dot.origin == edit.dot.origin and claim.since >= since:
-            claim.is_replaced |= is_same_life(claim.life, life) and claim.deadline > edit.now_ms
+            if claim.slot < ADOPTED_SLOT:
+                claim.is_replaced |= is_same_life(claim.life, life) and claim.deadline > edit.now_ms
     if since < end:
         claim = add_entry(keys, edit, ROLE_CLAIM, life, deadline)
         claim.since, claim.upto = since, min(end - 1, edit.dot.timestamp)
@@ -483,7 +486,7 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
         if head.record.entries[i].role >= ROLE_RUN:
             head.record.entries[i].cut = cut_of_run(head, &head.record.entries[i], upto_ms)
     hide_string(head)
-    edit.actions, edit.has_moved_cuts = DROPS_HIDDEN, True
+    edit.actions = DROPS_HIDDEN
     status = put_hidden_string(keys, True) or put_cut_elements(keys) or put_ended_runs(keys, upto_ms)
     edit.status = min(status, 0)
     if status == 0:
@@ -495,7 +498,8 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
             has_live_run |= run.has_content and not run.is_replaced
         edit.ends_content, edit.ends_register = head.lifetime.ends <= upto_ms, head.hides_register
         edit.forgets_upto, edit.summarizes_all = upto_ms, not (has_live_run or _has_set_value(head))
-        if has_other_writers(keys, keys.loaded_key()) and keys.delta.size > empty:
+        adopt_runs(keys, &edit)
+        if has_other_writers(keys, keys.loaded_key()) and (keys.delta.size > empty or keys.theirs.record.count):
             add_entry(keys, &edit, ROLE_TICK, edit.dot, 0).since = edit.dot.timestamp
         drop_unused_entries(keys, &edit)
     status = end_edit(keys, &edit, keys.delta.size > empty)

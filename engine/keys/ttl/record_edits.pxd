@@ -22,7 +22,6 @@ cdef struct RecordEdit:
     bint ends_register
     bint names_others       # it may name the unstable entries of other origins, and so wait for them
     bint summarizes_all     # it leaves no unused TTL
-    bint has_moved_cuts     # the runs' cuts chose what it removes, and must be derived again
     int64_t forgets_upto    # no concurrent write can need the TTLs up to this time
     int status
 

@@ -16,7 +16,7 @@ from everwrite.crdt.ttl.lifetimes cimport (
 )
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.sealed_runs cimport put_run_removal
+from everwrite.keys.ttl.sealed_runs cimport put_archived_run
 from everwrite.util.coding cimport buffer_slice
 from everwrite.util.status cimport Status
 
@@ -206,7 +206,7 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
         entry = &held.entries[i]
         action = REPLACES_OWN_RUNS if entry.role >= ROLE_RUN else REPLACES_OWN_TTLS
         if entry.slot == RESTORED_SLOT and entry.is_replaced:
-            edit.status, entry.is_replaced = edit.status or put_run_removal(keys, entry), False
+            edit.status, entry.is_replaced = edit.status or put_archived_run(keys, entry, 0), False
         elif (entry.dot.origin == edit.dot.origin and actions & action) or _is_renewed_run(keys, entry) or (
             entry.dot.timestamp <= stable and is_stable_dot(keys, entry.dot)
         ):
@@ -215,6 +215,6 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
         edit.status = put_lifetime_part(&keys.delta, actions, edit.dot, stable, &held, &keys.theirs.record)
     for i in range(head.record.count + 1):
         held.entries[i].is_replaced = False
-    if edit.has_moved_cuts:
+    if actions & DROPS_HIDDEN:  # the runs' cuts chose what it removes
         resolve_lifetime(head)
     return edit.status

@@ -9,7 +9,7 @@ from everwrite.crdt.state cimport (
     ARCHIVED_RUN, EMPTY_TAG, KIND_HIDDEN, ROLE_RUN, ROLE_SEALED_RUN, ROLE_TTL, TAG_AT, Head, Row, TtlEntry,
     element_add_dot, element_clear,
 )
-from everwrite.crdt.ttl.entries cimport RESTORED_SLOT, add_ttl_entry, is_sealed, ttl_entry
+from everwrite.crdt.ttl.entries cimport ADOPTED_SLOT, RESTORED_SLOT, add_ttl_entry, is_sealed, ttl_entry
 from everwrite.crdt.ttl.lifetimes cimport has_value, is_same_life
 from everwrite.keys.deltas cimport put_element
 from everwrite.keys.keyspace cimport Keyspace
@@ -19,9 +19,11 @@ from everwrite.keys.ttl.record_edits cimport RecordEdit, add_entry
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, load_u64_big, put_u8
 
+cdef enum:
+    ADOPTED_MAX = 8     # more are united, if they end together
 
-cdef int _put_archived(Keyspace keys, const TtlEntry* run, uint8_t flags) noexcept nogil:
-    """The part that writes the run's element or, without flags, removes it. The name holds all of the run."""
+
+cdef int put_archived_run(Keyspace keys, const TtlEntry* run, uint8_t flags) noexcept nogil:
     cdef uint64_t fields[4]
     cdef uint64_t field
     fields[:] = [run.life.origin, run.since, run.upto, <uint64_t>run.until]
@@ -33,10 +35,6 @@ cdef int _put_archived(Keyspace keys, const TtlEntry* run, uint8_t flags) noexce
     element_clear(&keys.element)
     status = status or element_add_dot(&keys.element, run.dot, empty_slice())
     return status or put_element(keys, KIND_HIDDEN, buffer_slice(&keys.encoded), flags, empty_slice(), 0, not flags)
-
-
-cdef int put_run_removal(Keyspace keys, const TtlEntry* run) noexcept nogil:
-    return _put_archived(keys, run, 0)
 
 
 cdef int _next_archived(Keyspace keys, Walk* walk, TtlEntry* run) noexcept nogil:
@@ -58,13 +56,13 @@ cdef inline uint64_t _last_write(const TtlEntry* run) noexcept nogil:
 
 
 cdef inline bint _is_own_ended(const RecordEdit* edit, const TtlEntry* run, int role) noexcept nogil:
-    if run.dot.origin != edit.dot.origin or run.deadline > edit.now_ms or run.is_replaced or run.slot == RESTORED_SLOT:
+    if run.dot.origin != edit.dot.origin or run.deadline > edit.now_ms or run.is_replaced or run.slot >= ADOPTED_SLOT:
         return False
     return run.role == role or (run.role == ROLE_SEALED_RUN and role == ROLE_RUN)
 
 
 cdef bint _can_archive(const Head* head, const TtlEntry* run) noexcept nogil:
-    """Not if it may cover a part of the string. Those are few, and a counter then needs no elements."""
+    """Runs that may cover the register or a live total stay in the head, so that a counter needs no elements."""
     cdef Row row
     for row in head.rows[: head.size]:
         if row.floor < row.counter and run.since <= row.counter <= _last_write(run):
@@ -103,7 +101,7 @@ cdef void seal_runs(Keyspace keys, RecordEdit* edit, int role) noexcept nogil:
             sealed.since, sealed.upto = min(sealed.since, run.since), max(sealed.upto, archived.upto)
             sealed.until = max(sealed.until, run.deadline)
             if run.has_content and not is_sealed(run):
-                edit.status = edit.status or _put_archived(keys, &archived, ELEMENT_WRITE)
+                edit.status = edit.status or put_archived_run(keys, &archived, ELEMENT_WRITE)
 
 
 cdef const TtlEntry* _seal_of(const Head* head, const TtlEntry* run) noexcept nogil:
@@ -165,6 +163,30 @@ cdef int put_ended_runs(Keyspace keys, int64_t upto_ms) noexcept nogil:
         if sealed != NULL and sealed.until > upto_ms:
             status = seek_hidden(&walk, ARCHIVED_RUN, Dot(run.dot.origin, sealed.upto + 1))
         elif _renewed_until(&keys.head, &run, &next_life) <= upto_ms:
-            status = put_run_removal(keys, &run)
+            status = put_archived_run(keys, &run, 0)
     walk_free(&walk, keys.lsm)
     return status
+
+
+cdef void adopt_runs(Keyspace keys, RecordEdit* edit) noexcept nogil:
+    cdef size_t i, count = 0
+    cdef int64_t deadline = 0
+    cdef TtlEntry* claim = NULL
+    cdef TtlEntry* run
+    for i in range(keys.head.record.count):
+        run = &keys.head.record.entries[i]
+        if run.role >= ROLE_RUN and run.deadline <= keys.head.lifetime.hidden_upto and not run.is_replaced:
+            return  # a claim could cover its writes; their removal comes here again
+        if run.slot >= ADOPTED_SLOT and not run.is_replaced:
+            count, deadline = count + 1, run.deadline if deadline in (0, run.deadline) else -1
+    cdef bint unites = count > ADOPTED_MAX and deadline > 0
+    edit.forgets_upto = deadline if unites else edit.forgets_upto   # or their TTLs would hold up the next collection
+    for i in range(keys.head.record.count):
+        run = &keys.head.record.entries[i]
+        if run.slot < (ADOPTED_SLOT if unites else RESTORED_SLOT) or run.is_replaced:
+            continue
+        if claim == NULL or not unites:
+            claim = add_entry(keys, edit, ROLE_CLAIM, run.life, run.until)
+            claim.since, claim.slot = run.since, claim.slot + ADOPTED_SLOT
+        claim.life = run.life if run.upto > claim.upto else claim.life
+        claim.since, claim.upto, run.is_replaced = min(claim.since, run.since), max(claim.upto, run.upto), True

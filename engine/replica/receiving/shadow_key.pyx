@@ -165,7 +165,7 @@ cdef class ShadowKey:
         cdef Keyspace shadow = self.shadow
         cdef int status
         if self.kind <= KIND_STRING:
-            check(reveal_sides(shadow, ELEMENT_KINDS))
+            check(reveal_sides(shadow))
         while self.kind < KIND_LAST:
             self.kind += 1
             if ELEMENT_KINDS >> self.kind & 1 and (

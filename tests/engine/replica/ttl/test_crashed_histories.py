@@ -80,7 +80,23 @@ class Region:
         return {name.decode(): value.decode() for name, value in items.items()}, db.why(key)["expires_at_ms"] or inf
 
 
-def differences(seed, deliver):
+def commands_of(draw, update):
+    expire = f"pexpire k {draw.choice((15_050, 25_050, 1_000_050))}"
+    return draw.choice([*[[update]] * 4, *[[update, expire]] * 2, [expire], ["persist k"], ["del k"]])
+
+
+def commands_in_outage(draw, update, region):
+    """The first region begins lifetime after lifetime. The others hear it, and now and then renew one.
+
+    They remove nothing: unlike in the model, an archived run keeps its renewed TTL after a concurrent removal.
+    """
+    if region.number == 1:
+        return [update, "pexpire k 8050"]
+    write = [] if update.startswith(("srem", "hdel", "set")) else [update, "pexpire k 8050"]
+    return draw.choice([*[[]] * 6, write, ["pexpire k 35050"], ["pexpire k 1000050"]])
+
+
+def differences(seed, deliver, *, is_one_way=False):
     draw, sequence, now_ms = Random(seed), count(1), NOW_MS
     regions = [Region(number) for number in range(1, draw.choice((3, 4)))]
     exchange(*(each.db for each in regions))
@@ -93,16 +109,17 @@ def differences(seed, deliver):
             each.db.set_time(now_ms)
             hide_ended_lifetimes(each.db)
 
-    for _ in range(8):
+    for _ in range(30 if is_one_way else 8):
         wait(draw.choice((300, 10_000, 10_000)))
         for index, history in enumerate(histories):
             region, update = draw.choice(regions), draw.choice(UPDATES[index % len(UPDATES)])
-            expire = f"pexpire k {draw.choice((15_050, 25_050, 1_000_050))}"
-            for command in draw.choice([*[[update]] * 4, *[[update, expire]] * 2, [expire], ["persist k"], ["del k"]]):
+            for command in commands_in_outage(draw, update, region) if is_one_way else commands_of(draw, update):
                 region.run(index, command.replace("@", str(region.number)), (now_ms, 2 * next(sequence)))
                 history.append(f"{now_ms - NOW_MS}:{region.number}({command})")
         wait(100)
         (sender, receiver), dice = draw.sample(regions, 2), draw.random()
+        if is_one_way:
+            sender, receiver, dice = regions[0], draw.choice(regions[1:]), dice / 3
         if dice < 0.5:
             deliver(sender.db, receiver.db)
             receiver.learn(sender)
@@ -138,3 +155,10 @@ def differences(seed, deliver):
 def test_the_engine_equals_the_model(deliver):
     for seed in seed_range(sized(2, 8)):
         assert differences(seed, deliver) == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+def test_the_engine_equals_the_model_over_a_one_way_link(deliver):
+    for seed in seed_range(sized(2, 4)):
+        assert differences(seed, deliver, is_one_way=True) == {}

@@ -6,10 +6,13 @@ from random import Random
 import pytest
 
 from everwrite.api.database import open_database
+from everwrite.bindings import access
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
+from everwrite.replica.space.erasing import OTHER_STORES, has_old_writes
 from tests.engine.replica.ttl import test_expiry
 from tests.engine.replica.ttl.test_concurrent_lifetimes import assert_collected_alike, members
-from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, resync, sharing
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, head_bytes, resync, sharing
+from tests.support import native
 from tests.support.sampling import seed_range, sized
 from tests.support.stores import (
     collect_garbage,
@@ -112,6 +115,84 @@ def test_an_expired_key_with_many_hidden_writes_is_removed_in_steps():
         sizes.append(len(writer.key_state(STATE)))
     assert sizes[-1] < 300
     assert max(before - after for before, after in pairwise(sizes)) < sizes[0] / 4
+
+
+@pytest.mark.parametrize("is_persisted", [False, True])
+def test_a_restored_key_settles_and_goes_when_it_is_emptied(is_persisted):
+    writer, renewer = stores = sharing(2, keys=())
+    windows(range(1, 10), lambda db, n: db.set(KEY).add(b"a%d" % n, b"b%d" % n), writer, renewer, renewed=4)
+    if is_persisted:
+        renewer.persist(KEY)
+    for _ in range(4):
+        collect_garbage(*stores)
+    assert (members(writer), len(writer.key_state(STATE)) < 200) == ({b"a4", b"b4"}, True)
+    writer.set(KEY).remove(b"a4")
+    renewer.set(KEY).remove(b"b4")
+    at(2 * LONG, *stores)
+    for _ in range(4):
+        collect_garbage(*stores)
+    assert [db.key_state(STATE).count(b"\xfe" + bytes(5)) for db in stores] == [0, 0]
+    assert writer.next_expiry_ms(0) is None
+
+
+def test_a_head_does_not_grow_if_every_lifetime_is_renewed():
+    writer, renewer = stores = sharing(2, keys=())
+    sizes = []
+    for number in range(1, 100):
+        at(20 * number, *stores)
+        add(writer, number)
+        writer.expire(KEY, 10)
+        writer.report()
+        send_changes(writer, renewer)
+        renewer.expire(KEY, 30)
+        renewer.collect([db.store_id for db in stores])
+        sizes.append(head_bytes(renewer))
+    assert max(sizes[50:]) < max(sizes[:50]) + 100
+    assert_collected_alike(stores, members, {b"%d" % number for number in range(1, 100)})
+
+
+def test_a_field_returns_with_its_ttl(deliver):
+    writer, renewer = stores = sharing(2, keys=())
+    writer.map(KEY).update({b"token": b"old", b"user": b"Ada"})
+    native.field_expire_at(writer, KEY, b"token", NOW_MS + 50_000)
+    writer.expire(KEY, 10)
+    exchange(*stores)
+    renewer.expire(KEY, LONG)
+    windows([1], lambda db, _: db.map(KEY).update({b"token": b"new"}), writer, renewer)
+    deliver(writer, renewer)
+    assert renewer.map(KEY)[b"token"] == b"old"
+    at(100, *stores)
+    assert_collected_alike(stores, lambda db: dict(db.map(KEY)), {b"user": b"Ada"})
+
+
+def test_an_erasure_takes_no_archived_run_for_old_content():
+    writer, other = stores = sharing(2, keys=())
+    for number in range(1, 10):
+        at(20 * number, *stores)
+        add(writer, number)
+        writer.expire(KEY, 10)
+        send_changes(writer, other)
+        other.set(KEY).remove(b"%d" % number)
+    at(300, *stores)
+    add(writer, 10)
+    exchange(*stores)
+    assert not has_old_writes(writer, KEY, {OTHER_STORES: NOW_MS + 250_000 << 16})
+
+
+def test_hidden_writes_are_collected_if_the_key_expires_with_two_lifetimes():
+    a, b = stores = sharing(2, keys=())
+    windows(range(1, 4), add, a, b)
+    for number, db in enumerate(stores):
+        at(80 + number, *stores)
+        db.set(KEY).add(*(b"%d:%d" % (number, each) for each in range(70)))
+        db.expire(KEY, 10)
+        access.remove_elements(db, KEY, "set", [b"%d:%d" % (number, each) for each in range(70)])
+    exchange(*stores)
+    for second in (200, 300, 400):
+        for db in stores:
+            db.set_time(NOW_MS + 1000 * second)
+        collect_garbage(*stores)
+    assert [len(db.key_state(STATE)) < 100 for db in stores] == [True, True]
 
 
 def test_the_feed_shows_each_lifetime_and_the_renewal(tmp_path):
