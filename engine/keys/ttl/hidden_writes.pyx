@@ -116,8 +116,9 @@ cdef int _name_lone(Splitter* splitter, Dot place, int tag, Slice name) noexcept
 
 
 cdef int _store_lone(Keyspace keys, Splitter* splitter, int tag, ElementDot write) noexcept nogil:
+    cdef Slice name = buffer_slice(&splitter.name)
     element_clear(&keys.their_element)
-    cdef int status = _name_lone(splitter, write.dot, tag, _own_name(buffer_slice(&splitter.name)))
+    cdef int status = _name_lone(splitter, lifetime_dot(name, write.dot), tag, _own_name(name))
     status = status or element_add_dot(&keys.their_element, write.dot, write.value, write.yields)
     return status or _replace(keys, KIND_HIDDEN, buffer_slice(&splitter.lone_name))
 
@@ -162,8 +163,7 @@ cdef int _store_lone_elements(Keyspace keys, Splitter* splitter) noexcept nogil:
     for write in splitter.whole.dots[: splitter.whole.size]:
         if status or not _is_hidden(splitter, write.dot):
             continue
-        if has_dependent_writes(kind):
-            write = ElementDot(lifetime_dot(buffer_slice(&splitter.name), write.dot), empty_slice(), False)
+        write.value = empty_slice() if has_dependent_writes(kind) else write.value
         status = _store_lone(keys, splitter, kind | EMPTY_TAG * has_dependent_writes(kind), write)
     for i in range(splitter.whole.row_count):
         row = &splitter.whole.rows[i]

@@ -6,9 +6,10 @@ from random import Random
 import pytest
 
 from everwrite.api.database import open_database
-from everwrite.bindings import access
+from everwrite.bindings import access, siblings
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.replica.space.erasing import OTHER_STORES, has_old_writes
+from tests.engine.keys.test_yielding import ordered
 from tests.engine.replica.ttl import test_expiry
 from tests.engine.replica.ttl.test_concurrent_lifetimes import assert_collected_alike, members
 from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, head_bytes, resync, sharing
@@ -32,6 +33,7 @@ EVERY_TYPE = test_expiry.TYPES | {
 }
 del EVERY_TYPE["counter"]  # only a store's last two totals count
 KEYS = [b"%d" % number for number in range(60)]
+HIDDEN_ELEMENT = bytes((8, 18))  # the tag and the kind of such a part of a state
 WINDOWS, LONG = 14, 100_000
 # How to write an element, to remove it, and to read all with their values.
 TYPES = [
@@ -131,7 +133,7 @@ def test_a_restored_key_settles_and_goes_when_it_is_emptied(is_persisted):
     at(2 * LONG, *stores)
     for _ in range(4):
         collect_garbage(*stores)
-    assert [db.key_state(STATE).count(b"\xfe" + bytes(5)) for db in stores] == [0, 0]
+    assert [HIDDEN_ELEMENT in db.key_state(STATE) for db in stores] == [False] * 2
     assert writer.next_expiry_ms(0) is None
 
 
@@ -193,6 +195,27 @@ def test_hidden_writes_are_collected_if_the_key_expires_with_two_lifetimes():
             db.set_time(NOW_MS + 1000 * second)
         collect_garbage(*stores)
     assert [len(db.key_state(STATE)) < 100 for db in stores] == [True, True]
+
+
+def test_a_hidden_amount_is_collected_after_its_creation_has_yielded():
+    home, other, deleter = stores = sharing(3, keys=())
+    for db in stores:
+        siblings.set_peers(db, other_regions=True)
+        db.enable_lifetime_records()
+    with ordered(home):
+        home.bounded_counter(KEY).increment(1)
+    home.expire(KEY, 10)
+    send_changes(home, other)
+    other.bounded_counter(KEY).increment(2)
+    at(1, *stores)
+    deleter[KEY] = b"plain"
+    deleter.delete(KEY)
+    at(20, *stores)
+    other.bounded_counter(KEY).increment(4)
+    for _ in range(4):
+        collect_garbage(*stores)
+    assert [db.bounded_counter(KEY).value for db in stores] == [4] * 3
+    assert [HIDDEN_ELEMENT in db.key_state(STATE) for db in stores] == [False] * 3
 
 
 def test_the_feed_shows_each_lifetime_and_the_renewal(tmp_path):
