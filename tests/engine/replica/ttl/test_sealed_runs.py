@@ -198,7 +198,7 @@ def test_hidden_writes_are_collected_if_the_key_expires_with_two_lifetimes():
 
 
 def test_a_hidden_amount_is_collected_after_its_creation_has_yielded():
-    home, other, deleter = stores = sharing(3, keys=())
+    home, other, deleter, creator = stores = sharing(4, keys=())
     for db in stores:
         siblings.set_peers(db, other_regions=True)
         db.enable_lifetime_records()
@@ -211,11 +211,13 @@ def test_a_hidden_amount_is_collected_after_its_creation_has_yielded():
     deleter[KEY] = b"plain"
     deleter.delete(KEY)
     at(20, *stores)
-    other.bounded_counter(KEY).increment(4)
+    creator.bounded_counter(KEY).increment(4)
+    for sender in (creator, deleter):
+        send_changes(sender, other)
     for _ in range(4):
         collect_garbage(*stores)
-    assert [db.bounded_counter(KEY).value for db in stores] == [4] * 3
-    assert [HIDDEN_ELEMENT in db.key_state(STATE) for db in stores] == [False] * 3
+    assert [db.bounded_counter(KEY).value for db in stores] == [4] * 4
+    assert [HIDDEN_ELEMENT in db.key_state(STATE) for db in stores] == [False] * 4
 
 
 def test_the_feed_shows_each_lifetime_and_the_renewal(tmp_path):
