@@ -189,8 +189,8 @@ cdef struct TtlEntry:
     int64_t until           # INT64_MAX: PERSIST. Of a run: the deadline that its writer saw; 0 if one may yet follow
     uint64_t since          # of a TTL: the earlier writes had ended at its writer
     uint64_t upto           # of a ROLE_RUN without `until`: its newest write that is no increment
+    uint64_t slot           # its number in its change; see also keys/ttl/sealed_runs.pxd
     int role
-    uint32_t slot           # its number in its change
     int64_t deadline        # of a run's last write (derived)
     uint64_t cut            # a run's writes before this are hidden (derived)
     bint has_content        # a run may have writes (derived)

@@ -42,7 +42,7 @@ cdef int _put_elements(
                 keys, kind, items[i * step], ELEMENT_WRITE, items[i * step + 1] if with_values else empty_slice(), 0,
                 replaces,
             )
-        # The TTL of a field that is only hidden returns with it.
+        # A renewal may bring the old value back, which then needs its TTL.
         if status >= 0 and with_values and not (keys.expired and hides_expired_content(keys)):
             status = put_field_ttl(keys, items[i * step], 0)
     status = status or delta_end(keys)

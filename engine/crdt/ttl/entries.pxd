@@ -23,9 +23,9 @@ cdef enum LifetimeAction:
     LIFETIME_ACTIONS = 15
 
 cdef enum:
-    ENTRY_BYTES_MAX = 72
-    ADOPTED_SLOT = 1 << 19      # and above; see keys/ttl/sealed_runs.pxd
-    RESTORED_SLOT = 1 << 20
+    ENTRY_BYTES_MAX = 80
+    RESTORED_SLOT = 0x4000  # of a copy from the archive
+    ADOPTED_SLOT = 0x8000   # marks a claim of one store's writes, whose id is the slot's upper 48 bits
     DERIVED_ENTRIES = 3     # a record has room for so many behind its own; see lifetimes.pxd
 
 # Masks of roles.
@@ -44,7 +44,7 @@ cdef inline bint is_sealed(const TtlEntry* entry) noexcept nogil:
 
 cdef inline TtlEntry ttl_entry(int role, Dot dot, Dot life) noexcept nogil:
     """With the values that need no bytes."""
-    return TtlEntry(dot, life, 0, life.timestamp if 1 << role & RUN_ROLES else 0, 0, role, 0, 0, 0, False, False)
+    return TtlEntry(dot, life, 0, life.timestamp if 1 << role & RUN_ROLES else 0, 0, 0, role, 0, 0, False, False)
 
 
 # `previous` is the dot of the entry before, or of the register or change. Reading sets `r.failed` if it is malformed.

@@ -1,6 +1,6 @@
 """The codec and the join of lifetime records; see entries.pxd."""
 
-from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport realloc
 from libc.string cimport memmove
 
@@ -54,7 +54,7 @@ cdef void get_ttl_entry(Reader* reader, TtlEntry* entry, Dot previous) noexcept 
         life = Dot(0 if code & 1 else dot.origin, dot.timestamp - (code >> 1))
     entry[0] = ttl_entry(flags & ROLE_BITS, dot, life)
     if flags & HAS_SLOT:
-        entry.slot = <uint32_t>get_varint(&r)
+        entry.slot = get_varint(&r)
     if flags & HAS_SINCE:
         entry.since = dot.timestamp - get_varint(&r)
     if entry.role != ROLE_TICK and entry.role != ROLE_OPEN_RUN:
@@ -261,7 +261,7 @@ cdef int merge_lifetime_part(Head* head, const Part* part, Dot dot, int roles) n
         held.is_replaced |= held.dot.timestamp <= dot.timestamp - part.after and not is_sealed(held)
     replace_ttl_entries(head, own | UNLESS_SEALED, Dot(dot.origin, UINT64_MAX))
     for i in range(part.dot_count):
-        entry.dot, entry.slot = dot_at(part.dots, i), <uint32_t>get_varint(&r)
+        entry.dot, entry.slot = dot_at(part.dots, i), get_varint(&r)
         if (held := _find_entry(head, &entry)) != NULL:
             held.is_replaced = True
         if head.has_expiry and dot_compare(head.expiry_dot, entry.dot) == 0 and join_expiry(head, entry.dot, 0) < 0:

@@ -9,7 +9,7 @@ from everwrite.crdt.state cimport (
     ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_SUMMARY, ROLE_TICK, ROLE_TTL, Head, Lifetime, Row,
     TtlEntry, earlier_total, head_is_fold, register_deadline,
 )
-from everwrite.crdt.ttl.entries cimport ADOPTED_SLOT, DERIVED_ENTRIES, RESTORED_SLOT, is_sealed, ttl_entry
+from everwrite.crdt.ttl.entries cimport ADOPTED_SLOT, DERIVED_ENTRIES, is_sealed, ttl_entry
 from everwrite.util.coding cimport empty_slice, slice_of
 from everwrite.util.hashing cimport hash64
 
@@ -44,7 +44,7 @@ cdef inline uint64_t _last_of(const TtlEntry* run) noexcept nogil:
 
 cdef inline int _rank_of(const TtlEntry* run) noexcept nogil:
     if run.role == ROLE_CLAIM:
-        return 2 if ADOPTED_SLOT <= run.slot < RESTORED_SLOT else 0
+        return 2 if run.slot & ADOPTED_SLOT else 0
     return 1 if is_sealed(run) or run.role == ROLE_OPEN_RUN else 3
 
 
@@ -59,6 +59,7 @@ cdef inline bint _precedes(const TtlEntry* run, const TtlEntry* other) noexcept 
 
 cdef TtlEntry* _run_of(const Head* head, Dot write) noexcept nogil:
     cdef TtlEntry* found = NULL
+    cdef uint64_t writer
     cdef TtlEntry* run
     cdef size_t i
     for i in range(head.record.count):
@@ -68,9 +69,8 @@ cdef TtlEntry* _run_of(const Head* head, Dot write) noexcept nogil:
         # A SET cannot remove an open run that its store has collected.
         if run.role == ROLE_OPEN_RUN and has_value(head) and head.dot.timestamp > run.since and not head_is_fold(head):
             continue
-        if (run.role == ROLE_CLAIM or is_same_store(run.dot.origin, write.origin)) and (
-            found == NULL or _precedes(run, found)
-        ):
+        writer = run.slot if run.slot & ADOPTED_SLOT else write.origin if run.role == ROLE_CLAIM else run.dot.origin
+        if is_same_store(writer, write.origin) and (found == NULL or _precedes(run, found)):
             found = run
     return remaining_run(head) if found == NULL else found
 

@@ -1,6 +1,6 @@
 """Editing a lifetime record; see record_edits.pxd."""
 
-from libc.stdint cimport int64_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.clock cimport Dot, dot_compare
@@ -41,7 +41,7 @@ cdef TtlEntry* add_entry(Keyspace keys, RecordEdit* edit, int role, Dot life, in
     edit.status = edit.status or reserve_ttl_entry(added)
     cdef TtlEntry* entry = &added.entries[added.count]
     entry[0] = ttl_entry(role, edit.dot, life)
-    entry.until, entry.slot = until, <uint32_t>added.count
+    entry.until, entry.slot = until, added.count
     added.count += edit.status == Status.OK
     return entry
 

@@ -2,7 +2,7 @@
 
 An origin *seals* its ended runs: one entry without a lifetime covers them all, and each is *archived* as a hidden
 element. A store that was cut off may have renewed any of them, so every merge *restores* the runs that are needed.
-The change that collects the seal *adopts* those: it replaces them by claims that take precedence over sealed runs.
+The change that collects the seal *adopts* those: it replaces them by claims, which precede later seals.
 
 Invariant: between merges, an archived run is in the head exactly if it has no seal, or outlasts it. The copy there is
 derived. Only the removal of the element removes it.

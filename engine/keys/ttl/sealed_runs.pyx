@@ -19,9 +19,6 @@ from everwrite.keys.ttl.record_edits cimport RecordEdit, add_entry
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, load_u64_big, put_u8
 
-cdef enum:
-    ADOPTED_MAX = 8     # more are united, if they end together
-
 
 cdef int put_archived_run(Keyspace keys, const TtlEntry* run, uint8_t flags) noexcept nogil:
     cdef uint64_t fields[4]
@@ -56,7 +53,7 @@ cdef inline uint64_t _last_write(const TtlEntry* run) noexcept nogil:
 
 
 cdef inline bint _is_own_ended(const RecordEdit* edit, const TtlEntry* run, int role) noexcept nogil:
-    if run.dot.origin != edit.dot.origin or run.deadline > edit.now_ms or run.is_replaced or run.slot >= ADOPTED_SLOT:
+    if run.dot.origin != edit.dot.origin or run.deadline > edit.now_ms or run.is_replaced or run.slot >= RESTORED_SLOT:
         return False
     return run.role == role or (run.role == ROLE_SEALED_RUN and role == ROLE_RUN)
 
@@ -169,24 +166,12 @@ cdef int put_ended_runs(Keyspace keys, int64_t upto_ms) noexcept nogil:
 
 
 cdef void adopt_runs(Keyspace keys, RecordEdit* edit) noexcept nogil:
-    cdef size_t i, count = 0
-    cdef int64_t deadline = 0
-    cdef TtlEntry* claim = NULL
+    cdef TtlEntry* claim
     cdef TtlEntry* run
+    cdef size_t i
     for i in range(keys.head.record.count):
         run = &keys.head.record.entries[i]
-        if run.role >= ROLE_RUN and run.deadline <= keys.head.lifetime.hidden_upto and not run.is_replaced:
-            return  # a claim could cover its writes; their removal comes here again
-        if run.slot >= ADOPTED_SLOT and not run.is_replaced:
-            count, deadline = count + 1, run.deadline if deadline in (0, run.deadline) else -1
-    cdef bint unites = count > ADOPTED_MAX and deadline > 0
-    edit.forgets_upto = deadline if unites else edit.forgets_upto   # or their TTLs would hold up the next collection
-    for i in range(keys.head.record.count):
-        run = &keys.head.record.entries[i]
-        if run.slot < (ADOPTED_SLOT if unites else RESTORED_SLOT) or run.is_replaced:
-            continue
-        if claim == NULL or not unites:
+        if run.slot == RESTORED_SLOT and not run.is_replaced and _seal_of(&keys.head, run) == NULL:
             claim = add_entry(keys, edit, ROLE_CLAIM, run.life, run.until)
-            claim.since, claim.slot = run.since, claim.slot + ADOPTED_SLOT
-        claim.life = run.life if run.upto > claim.upto else claim.life
-        claim.since, claim.upto, run.is_replaced = min(claim.since, run.since), max(claim.upto, run.upto), True
+            claim.since, claim.upto, run.is_replaced = run.since, run.upto, True
+            claim.slot |= run.dot.origin >> 16 << 16 | ADOPTED_SLOT if run.role == ROLE_SEALED_RUN else 0

@@ -233,12 +233,28 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
     return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, written, 0, True)
 
 
+cdef int _put_outdated_end(Keyspace keys, Slice field) noexcept nogil:
+    """Remove the older value that the TTL was meant for. It would show once the newer one's lifetime has ended."""
+    cdef int status = keys.load_element(KIND_FIELD_TTL, field)
+    cdef FieldTtl ttl = resolve_field_ttl(&keys.element)
+    cdef size_t i
+    if status <= 0 or ttl.flags & FIELD_PERSISTS or (status := keys.load_element(KIND_MAP, field)) <= 0:
+        return min(status, 0)
+    for i in range(keys.element.size - 1):
+        if keys.element.dots[i].dot.timestamp == ttl.basis:
+            keys.element.dots[0], keys.element.size, keys.element.row_count = keys.element.dots[i], 1, 0
+            return put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
+    return Status.OK
+
+
 cdef int _put_value_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
     if deadline > 0:
         deadline = loaded_field_deadline(keys, field)
     cdef int status = <int>min(deadline, 0)
-    if deadline > 0:
+    if deadline == 0 and keys.element.size > 1:
+        status = _put_outdated_end(keys, field)
+    elif deadline > 0:
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
         if not is_stable and shares_lifetimes(keys, keys.loaded_key()):
             status = status or _put_mark(keys, field, FIELD_CUT_ORIGIN, timestamp_at(deadline), 0)
