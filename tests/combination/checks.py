@@ -232,7 +232,8 @@ def next_failure(run, rng):
         writers = [each for each in writers if each.region != region and not each.lane.failover]
         writers, has_majority = [each for each in writers if each.lane.level not in GLOBAL_LEVELS], False
         # Without a witness, the status has said that the loss of their home stops ordered commands.
-        run.sends_scripts = all(each["region"] != region for each in cluster.get(victims[0], "/v1/homes/ordered"))
+        homes = [] if victims[0].python == run.old_python else cluster.get(victims[0], "/v1/homes/ordered")
+        run.sends_scripts = all(each["region"] != region for each in homes)
     else:
         return
     cluster.kill(victims)
