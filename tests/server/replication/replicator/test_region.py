@@ -416,7 +416,7 @@ def test_when_the_log_does_not_bring_it_the_state_is_sent_whatever_its_size() ->
 
 def test_a_position_that_was_passed_over_is_not_held(monkeypatch: pytest.MonkeyPatch) -> None:
     network, [a, b] = one_region(2)
-    monkeypatch.setattr(Membership, "anywhere_sharded", True)
+    monkeypatch.setattr(Membership, "anywhere_sharded", property(lambda _: True, lambda *_: None), raising=False)
     cut_off(network, a, b)
     a.store.large = {b"key"}
     a.set(b"key", b"value")
