@@ -61,12 +61,14 @@ def check_etcd(config: Etcd) -> None:
 def _context(config: Etcd) -> ssl.SSLContext:
     """Raises ConfigError."""
     file = config.ca
-    with translating((OSError, ValueError), ConfigError, f"{file}: can't be used for etcd: "):
+    try:
         context = tls_context(file)
         if config.cert is not None:
             file = config.cert
             # The callback makes OpenSSL fail on an encrypted key instead of prompting on the terminal.
             context.load_cert_chain(config.cert, config.key, password=lambda: b"")
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{file}: can't be used for etcd: {error}") from None
     return context
 
 
