@@ -3,11 +3,11 @@
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector, get_dot, put_dot
-from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, KindFormat, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    ARCHIVED_RUN, DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_HIDDEN, MAX_VALUE, TTL_EVICTED, ContextWalk,
-    Element, Head, Row, context_next, context_walk, element_decode, element_free, element_init, head_context,
-    head_decode, head_find, head_free, head_init, hidden_format, is_element_kind, row_live,
+    ARCHIVED_RUN, DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head,
+    Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
+    head_free, head_init, is_element_kind, row_live,
 )
 from everwrite.crdt.ttl.entries cimport LIFETIME_ACTIONS, lifetime_part_fits
 from everwrite.util.coding cimport (
@@ -190,8 +190,7 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
             status = element_decode(&element, part.value)
             if not headless and head_find(&head, part.kind) == NULL:
                 status = Status.ERR_DECODE
-            if part.kind == KIND_HIDDEN:
-                part.kind = hidden_format(part.name)
+            part.kind = (<KindFormat>DATA_TYPES[part.kind]).format_of(part.name)
             if not _rows_fit(part.kind, element.row_count):
                 status = Status.ERR_DECODE
             for i in range(element.size):
@@ -218,7 +217,7 @@ cdef int _check_delta(Reader* parts, Dot dot) noexcept nogil:
             return Status.ERR_DECODE
         if part.tag == PartTag.PART_LIFETIME and not lifetime_part_fits(&part, dot):
             return Status.ERR_DECODE
-        if part.tag == PartTag.PART_ELEMENT and part.kind == KIND_HIDDEN:
+        if part.tag == PartTag.PART_ELEMENT and TRAITS[part.kind].hidden:
             if part.name.data[0] != ARCHIVED_RUN or part.flags > ElementFlag.ELEMENT_WRITE or part.floor_count:
                 return Status.ERR_DECODE
         if part.tag == PartTag.PART_EDIT and not (first and _patches_fit(reader_of(part.value))):

@@ -31,6 +31,7 @@ cdef struct KindTraits:
     bint raw                # the feed of a live export has its elements as they are stored
     bint computed           # `value` applies the TTL, so the feed restates it when that changes
     bint tallied            # the head keeps the sum of its elements' `tally`
+    bint hidden             # its elements are what is left of ended lifetimes: no reader sees them, and no type shows
     bint recent             # a store that has it needs manifest version 4
     # From the type's attributes of the same name.
     int value_bytes         # of an element's write; -1: any number
@@ -44,6 +45,7 @@ cdef class KindFormat:
     # Whether a change may have such an element. They are called for every part, and must not read the store.
     cdef bint name_fits(self, Slice name) noexcept nogil
     cdef bint value_fits(self, Slice value) noexcept nogil
+    cdef int format_of(self, Slice name) noexcept nogil     # the kind whose values and rows the element has
     cdef bint counts(self, Slice name) noexcept nogil       # whether the key exists while this element is alive
     cdef bint is_item(self, Slice name) noexcept nogil      # whether it is a user's data, and not bookkeeping
     cdef Tally tally(self, Slice name, const Element* element) noexcept nogil   # if `tallied`; zero without writes

@@ -16,6 +16,9 @@ cdef class KindFormat:
             return IF_GREATER <= value.data[size] <= IF_FIRST
         return value.size <= MAX_VALUE if size < 0 else value.size == <size_t>size
 
+    cdef int format_of(self, Slice name) noexcept nogil:
+        return self.kind
+
     cdef bint counts(self, Slice name) noexcept nogil:
         return True
 

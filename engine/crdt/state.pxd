@@ -402,12 +402,6 @@ cdef inline bint head_hides_writes(const Head* head) noexcept nogil:
     return (head.lifetime.first_ended != 0 and head.hides_register) or head_count(head, Kind.KIND_HIDDEN) != 0
 
 
-cdef inline int hidden_format(Slice name) noexcept nogil:
-    """The kind whose values and rows an element of KIND_HIDDEN has."""
-    cdef int tag = name.data[<int>TAG_AT if name.data[0] >= ARCHIVED_RUN else 0]
-    return <int>Kind.KIND_SET if tag & EMPTY_TAG else tag
-
-
 cdef inline int64_t register_deadline(const Head* head) noexcept nogil:
     """The expiry time of a TTL that was written as a register; 0: none, or a newer SET has cleared it."""
     if head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0 and not head.has_missed_ttl:

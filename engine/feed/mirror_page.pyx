@@ -11,7 +11,7 @@ from everwrite.crdt.clock cimport vector_raise
 from everwrite.crdt.key_map cimport lists_key, selecting_number
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_summary
 from everwrite.crdt.state cimport (
-    BITS_WORD, KIND_HIDDEN, KIND_MULTI, KIND_NONE, KIND_STRING, Head, element_live, head_count, head_deadline,
+    BITS_WORD, KIND_MULTI, KIND_NONE, KIND_STRING, Head, element_live, head_count, head_deadline,
 )
 from everwrite.feed.page cimport ELEMENT_BYTES, Effects, Page, _is_mixed, _read_effects
 from everwrite.keys.data_type cimport DataType
@@ -132,7 +132,7 @@ cdef class MirrorPage(Page):
         while not is_fold and part_next(&r, &part) == 1:
             if part.tag == PART_REGISTER or part.tag == PART_COUNTER or (part.tag == PART_ELEMENT and not part.flags):
                 return False
-            if part.tag == PART_ELEMENT and part.kind != KIND_HIDDEN:
+            if part.tag == PART_ELEMENT and not TRAITS[part.kind].hidden:
                 spans.append((<int64_t>load_u32_big(part.name.data) * BITS_WORD, <int>BITS_WORD))
             elif part.tag == PART_EDIT:
                 patches = reader_of(part.value)
@@ -169,7 +169,7 @@ cdef class MirrorPage(Page):
             event.elements.update(texts)
             return 0
         while part_next(&r, &part) == 1:
-            if part.tag != PART_ELEMENT or part.kind == KIND_HIDDEN or not self._shows(kind, part.name):
+            if part.tag != PART_ELEMENT or TRAITS[part.kind].hidden or not self._shows(kind, part.name):
                 continue
             self._put_named(kind, part.name, event)
             if (other := (<DataType>DATA_TYPES[kind]).mirrored_with(part.name)) is not None:

@@ -16,13 +16,14 @@ from everwrite.crdt.clock cimport (
 from everwrite.crdt.databases cimport without_database
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.key_map cimport KeyMap, lists_key
+from everwrite.crdt.join cimport has_dot
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, TYPE_KINDS
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
-    KIND_HIDDEN, KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_TICK, SPACE_USER, Element,
-    Head, TtlEntry, element_live, head_count, head_deadline, head_hides_writes, head_kind, head_live_kinds,
-    head_string_live, head_ttl_dot, show_element,
+    KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_TICK, SPACE_USER, Element, Head, TtlEntry,
+    element_live, head_count, head_deadline, head_hides_writes, head_kind, head_live_kinds, head_string_live,
+    head_ttl_dot, show_element,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.entries cimport DROPS_HIDDEN
@@ -283,7 +284,7 @@ cdef class Page:
             for _looks in range(SURVIVOR_LOOKS_MAX):
                 if not _next_element(self.keys, &walk, &name):
                     return True
-                if not (self._element_changes_later() or _has_dot(&self.keys.element, self.dot)):
+                if not (self._element_changes_later() or _has_update(&self.keys.element, self.dot)):
                     break
             return False
         finally:
@@ -378,7 +379,7 @@ cdef class Page:
             elif (
                 part.kind == kind and part.flags == ELEMENT_WRITE
                 and (is_history or self._element_changes_later())
-                and not _has_dot(&self.keys.element, change.dot)
+                and not _has_update(&self.keys.element, change.dot)
             ):
                 # Whatever removed this write had seen it, and so follows it in the log.
                 elements[data_type.shown_name(part.name)] = data_type.shown_value(part.value)
@@ -479,7 +480,7 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
         elif part.tag == PART_EXPIRY:
             does.sets_ttl, does.deadline = True, part.deadline
         elif part.tag == PART_ELEMENT and TRAITS[part.kind].type_kind == KIND_STRING:
-            does.counts |= part.kind != KIND_HIDDEN
+            does.counts |= not TRAITS[part.kind].hidden
         elif part.tag == PART_ELEMENT:
             does.named_kinds |= 1 << TRAITS[part.kind].type_kind
             if part.flags:
@@ -526,15 +527,12 @@ cdef Dot _newest_dot(const Head* head) noexcept:
     return newest
 
 
-cdef bint _has_dot(const Element* element, Dot dot) noexcept:
+cdef bint _has_update(const Element* element, Dot dot) noexcept:
     cdef size_t i
-    for i in range(element.size):
-        if dot_compare(element.dots[i].dot, dot) == 0:
-            return True
     for i in range(element.row_count):
         if dot_compare(Dot(element.rows[i].origin, element.rows[i].counter), dot) == 0:
             return True
-    return False
+    return has_dot(element, dot)
 
 
 cdef int _open_elements(Keyspace keys, int kind, Slice start, Walk* walk) except -1:

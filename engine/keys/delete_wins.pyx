@@ -10,9 +10,10 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, put_dot, vector_covers
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, KIND_HIDDEN, ROLE_RUN, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context,
-    head_expired, head_hides_writes, head_kind, head_row, reset_row, rows_find,
+    ELEMENT_KINDS, ROLE_RUN, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
+    head_hides_writes, head_kind, head_row, reset_row, rows_find,
 )
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, replace_ttl_entries
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
@@ -115,7 +116,7 @@ cdef int _effects_of(const Change* change) noexcept nogil:
             return FOLDS
         if part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags == 0):
             return OVERWRITES | ADDS
-        if part.tag == PART_COUNTER or (part.tag == PART_ELEMENT and part.flags and part.kind != KIND_HIDDEN):
+        if part.tag == PART_COUNTER or (part.tag == PART_ELEMENT and part.flags and not TRAITS[part.kind].hidden):
             return ADDS
     return 0
 

@@ -360,7 +360,7 @@ cdef int sweep_some(
     cdef bint aligns = False
     if theirs != NULL:
         aligns = head_find(&keys.head, Kind.KIND_HIDDEN) != NULL or head_find(&keys.theirs, Kind.KIND_HIDDEN) != NULL
-        aligns &= kind != Kind.KIND_HIDDEN and not has_dependent_writes(kind)
+        aligns &= not (TRAITS[kind].hidden or has_dependent_writes(kind))
         ahead = theirs[0]
         has_shown, has_hidden = _next_of_kind(&ahead.shown, kind, &shown), _next_hidden(&ahead.hidden, kind, &hidden)
     cdef int at_mine = keys.walk_elements(kind, &walk)
@@ -411,7 +411,7 @@ cdef int _next_hidden(Reader* r, int kind, Part* part) noexcept nogil:
     """As `_next_of_kind`, for the hidden side of an element. It gets the element's own name."""
     cdef int status
     while (status := part_next(r, part)) > 0:
-        if part.tag == PART_ELEMENT_STATE and part.kind == Kind.KIND_HIDDEN and part.name.data[0] >= kind:
+        if part.tag == PART_ELEMENT_STATE and TRAITS[part.kind].hidden and part.name.data[0] >= kind:
             status, part.name = part.name.data[0] == kind, slice_of(part.name.data + 1, part.name.size - 1)
             break
     return status
@@ -421,6 +421,6 @@ cdef int _next_of_kind(Reader* r, int kind, Part* part) noexcept nogil:
     cdef int status
     while (status := part_next(r, part)) > 0:
         if part.tag == PART_ELEMENT_STATE and part.kind == kind:
-            if kind != Kind.KIND_HIDDEN or part.name.data[0] >= ARCHIVED_RUN:
+            if not TRAITS[kind].hidden or part.name.data[0] >= ARCHIVED_RUN:
                 break
     return status

@@ -585,7 +585,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
             &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, 1, row.origin
         ) == NULL:
             return Status.ERR_MEMORY
-    if part.flags and part.kind != KIND_HIDDEN:
+    if part.flags and not TRAITS[part.kind].hidden:
         held = head_collection(&keys.head, part.kind)
         if held == NULL:
             return Status.ERR_MEMORY

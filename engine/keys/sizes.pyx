@@ -2,8 +2,8 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
-from everwrite.crdt.kind_traits cimport DATA_TYPES
-from everwrite.crdt.state cimport KIND_HIDDEN, Head, head_deadline, head_evicted, head_kind
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
+from everwrite.crdt.state cimport Head, head_deadline, head_evicted, head_kind
 from everwrite.keys.changes.key_changes cimport KEY_LIVE, KeyChange
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
@@ -28,7 +28,7 @@ cdef void describe_head(const Head* head, KeyChange* record) noexcept nogil:
     record.value_bytes = head.value.size if head.has_register and not head.tombstone else 0
     record.elements = 0
     for i in range(head.collection_count):
-        if head.collections[i].kind == KIND_HIDDEN:
+        if TRAITS[head.collections[i].kind].hidden:
             continue
         record.elements += head.collections[i].count
         record.value_bytes += (<DataType>DATA_TYPES[head.collections[i].kind]).table_footprint(

@@ -21,9 +21,8 @@ from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
-    KIND_ENDED, KIND_HIDDEN, SPACE_SYSTEM, SPACE_USER, YIELD_MARK, Element, ElementDot, Head, Row, TtlEntry, TtlWrite,
+    KIND_ENDED, SPACE_SYSTEM, SPACE_USER, YIELD_MARK, Element, ElementDot, Head, Row, TtlEntry, TtlWrite,
     element_decode, element_encode, element_free, element_init, head_decode, head_encode, head_free, head_init,
-    hidden_format,
 )
 from everwrite.crdt.ttl.field_ends cimport is_field_end
 from everwrite.crdt.ttl.lifetimes cimport reveal_string
@@ -242,7 +241,7 @@ cdef class Restamper:
             elif part.kind == KIND_ENDED:
                 continue
             else:
-                self._element(hidden_format(part.name) if part.kind == KIND_HIDDEN else part.kind, part.value)
+                self._element((<DataType>DATA_TYPES[part.kind]).format_of(part.name), part.value)
                 name = (<DataType>DATA_TYPES[part.kind]).restamped_name(part.name.data[: part.name.size], self)
                 check(put_u8(&self.after, PART_ELEMENT_STATE) | put_u8(&self.after, <uint8_t>part.kind))
                 check(put_slice(&self.after, bytes_slice(name)))

@@ -6,8 +6,8 @@ from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.kind_traits cimport DATA_TYPES, element_name_fits
 from everwrite.crdt.scores cimport store_sortable
 from everwrite.crdt.state cimport (
-    ARCHIVED_NAME, ARCHIVED_RUN, EMPTY_TAG, HIDDEN_WRITE, KIND_ENDED, KIND_HIDDEN, KIND_LAST, KIND_SET, KIND_STRING,
-    ROLE_CLAIM, ROLE_SEALED_RUN, TAG_AT, Element,
+    ARCHIVED_NAME, ARCHIVED_RUN, EMPTY_TAG, HIDDEN_WRITE, KINDS_MAX, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_SEALED_RUN,
+    SHOWN_KINDS, TAG_AT, Element,
 )
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
@@ -18,13 +18,13 @@ import struct
 
 
 cdef bint can_hide(int kind) noexcept nogil:
-    return KIND_SET <= kind <= KIND_LAST and kind not in (KIND_ENDED, KIND_HIDDEN)
+    return kind < KINDS_MAX and SHOWN_KINDS >> kind & 1
 
 
 cdef class HiddenPart(DataType):
     """The row of KIND_HIDDEN in the table of kinds."""
 
-    part_of, traits = KIND_STRING, "counters"
+    part_of, traits = KIND_STRING, "counters hidden"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:
         if name.size == ARCHIVED_NAME and name.data[0] == ARCHIVED_RUN:
@@ -32,6 +32,10 @@ cdef class HiddenPart(DataType):
         cdef size_t at = TAG_AT if name.size and name.data[0] == HIDDEN_WRITE else 0
         cdef int kind = 0 if name.size <= at else name.data[at] & ~EMPTY_TAG if at else name.data[0]
         return can_hide(kind) and element_name_fits(kind, slice_of(name.data + at + 1, name.size - at - 1))
+
+    cdef int format_of(self, Slice name) noexcept nogil:
+        cdef int tag = name.data[<int>TAG_AT if name.data[0] >= ARCHIVED_RUN else 0]
+        return <int>KIND_SET if tag & EMPTY_TAG else tag
 
     cdef bint counts(self, Slice name) noexcept nogil:
         return name.data[0] != HIDDEN_WRITE or name.data[TAG_AT] < EMPTY_TAG

@@ -252,7 +252,7 @@ cdef int split_named(Keyspace keys, const Change* change, const Head* rule, bint
     cdef size_t i
     _splitter_init(&splitter, rule)
     while status == Status.OK and part_next(&r, &part) == 1:
-        if part.tag != PART_ELEMENT or part.kind == KIND_HIDDEN:
+        if part.tag != PART_ELEMENT or TRAITS[part.kind].hidden:
             continue
         # The part removes what it names, which may be the writes of many lifetimes.
         for i in range(part.dot_count if rule == NULL else 0):

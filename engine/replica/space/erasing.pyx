@@ -9,9 +9,10 @@ from libc.stdint cimport uint64_t
 from everwrite.crdt.change cimport REGISTER_TOMBSTONE, put_register
 from everwrite.crdt.clock cimport vector_dict
 from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    ARCHIVED_RUN, EMPTY_TAG, KIND_HIDDEN, KIND_LAST, SPACE_USER, TAG_AT, Element, Head, Row, head_context_dict,
-    head_count, head_deadline, head_hides_writes, head_kind, head_live_kinds, head_ttl_dot,
+    ARCHIVED_RUN, EMPTY_TAG, KIND_LAST, SPACE_USER, TAG_AT, Element, Head, Row, head_context_dict, head_count,
+    head_deadline, head_hides_writes, head_kind, head_live_kinds, head_ttl_dot,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_resets
@@ -95,7 +96,7 @@ cdef bint _elements_are_old(Keyspace keys, int kind, dict cuts) except -1:
         walk.now_ms = live_elements_view(kind)
         while check(walk_next(&walk, keys.lsm, &name)):
             check(walk_element(&walk, keys.lsm, &keys.their_element))
-            is_content = kind != KIND_HIDDEN or name.data[0] < ARCHIVED_RUN or name.data[TAG_AT] < EMPTY_TAG
+            is_content = not TRAITS[kind].hidden or name.data[0] < ARCHIVED_RUN or name.data[TAG_AT] < EMPTY_TAG
             if is_content and _element_is_old(cuts, &keys.their_element):
                 return True
         return False
