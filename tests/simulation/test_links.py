@@ -1,10 +1,13 @@
 """Roles go to the nodes that can fill them: lost links, and a full disk beside a resync."""
 
+from dataclasses import replace
 from itertools import product
 
 import pytest
 
 from everwrite.crdt.clock import covers, merge
+from everwrite.server.common.settings.node_config import Bucket
+from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.simulation.harness.cluster import ClusterScenario
 from tests.simulation.harness.cuts import Cut
 from tests.simulation.harness.disks import EngineDisk
@@ -117,6 +120,22 @@ def test_garbage_is_collected_after_a_restart_without_some_links(sizes, far):
     for each in cluster.nodes:
         assert covers(each.store.horizon, deleted)
         assert not any(report.asked or report.answers for report in each.replicator.monitor.reports.by_place.values())
+
+
+@pytest.mark.parametrize("how", [pytest.param(how, marks=() if how == "dropped" else pytest.mark.soak) for how in CUTS])
+def test_writes_at_one_bypass_a_lost_link_of_a_sharded_region(how):
+    shape = {"sizes": ((4,),), "buckets": (Bucket("k:", consistency="ONE"),)}
+    cluster = type("Sharded", (ClusterScenario,), shape)(FIRST_SEED, EngineDisk)
+    for node in cluster.nodes:
+        node.settings = replace(node.settings, anti_entropy_interval=ReplicationSettings().anti_entropy_interval)
+    cluster.begin()
+    ends = cluster.nodes[:2]
+    Cut(ends[:1], ends[1:], how).apply(cluster.network)
+    for turn in range(3):
+        for node, number in product(ends, range(20)):
+            cluster.ask(node, b"SET", f"k:{node.name}:{number}".encode(), b"%d" % turn)
+        cluster.wait(20)
+        assert cluster.agree()
 
 
 def test_a_full_leader_does_not_yield_to_a_node_in_a_resync():

@@ -417,7 +417,7 @@ class Replicator:
         elif beat and not self._stopping:
             self.leases.wake(now)
         self._guard(now, None, self.membership.tick, now)
-        self._guard(now, None, self.filling.tick, now)
+        self._guard(now, None, self.filling.tick, now, self.monitor.detours)
         saved = self.tenures is not None and self._guard(now, None, self.tenures.save_commits, now)
         if self._guard(now, None, self._reporter.tick, now, self.path.committed) or saved:
             self.path.backlog.skip()
