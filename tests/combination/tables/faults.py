@@ -317,6 +317,7 @@ def nearly_full_disk(cluster, victims, rng):
         yield
         return
     with on_small_volume(cluster, node) as root:
+        cluster.launch(cluster.being_replaced)  # a copy counts for no quorum until both others have answered
         members = list(cluster.nodes)
         NEAR_FULL_DISK.update(members)
         with squeezed(cluster, node, root):
