@@ -188,7 +188,10 @@ cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil
 cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil   # of the live rows; nothing when none
 # The record that precedes a floor with a fraction; nothing for 0.
 cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) noexcept nogil
-cdef int put_floor_list(Buffer* into, const Row* rows, size_t size) noexcept nogil
+# `spares`: the floor of the only row leaves its origin's earlier totals.
+cdef int put_floor_list(Buffer* into, const Row* rows, size_t size, bint spares=*) noexcept nogil
+# The part that resets one live total, of the string or of an element, and spares the earlier ones.
+cdef int put_total_reset(Buffer* into, int kind, Slice name, Row row) noexcept nogil
 # The part that resets the live increments of an element.
 cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* element) noexcept nogil
 cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil

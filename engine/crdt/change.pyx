@@ -5,9 +5,9 @@ from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 from everwrite.crdt.clock cimport Dot, Vector, get_dot, put_dot
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, KindFormat, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    ARCHIVED_RUN, DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head,
-    Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
-    head_free, head_init, is_element_kind, row_live,
+    ARCHIVED_RUN, DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_STRING, MAX_VALUE, TTL_EVICTED, ContextWalk,
+    Element, Head, Row, context_next, context_walk, element_decode, element_free, element_init, head_context,
+    head_decode, head_find, head_free, head_init, is_element_kind, row_live,
 )
 from everwrite.crdt.ttl.entries cimport LIFETIME_ACTIONS, lifetime_part_fits
 from everwrite.util.coding cimport (
@@ -333,7 +333,7 @@ cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) no
     return put_u64(into, origin) | put_u64(into, 0) | put_u64(into, fraction)
 
 
-cdef int put_floor_list(Buffer* into, const Row* rows, size_t size) noexcept nogil:
+cdef int put_floor_list(Buffer* into, const Row* rows, size_t size, bint spares=False) noexcept nogil:
     """A count, then for each live row its counter as the floor."""
     cdef size_t i
     cdef size_t live = 0
@@ -341,13 +341,11 @@ cdef int put_floor_list(Buffer* into, const Row* rows, size_t size) noexcept nog
     for i in range(size):
         if row_live(&rows[i]):
             live += 1 + (rows[i].fraction > DECIMAL_ROW)
-    failed = put_varint(into, live)
+    failed = put_varint(into, live + spares) or (spares and (put_dot(into, Dot(rows.origin, 0)) or put_u64(into, 0)))
     for i in range(size):
         if row_live(&rows[i]):
             failed |= put_floor_fraction(into, rows[i].origin, rows[i].fraction & ~DECIMAL_ROW)
-            failed |= put_u64(into, rows[i].origin)
-            failed |= put_u64(into, rows[i].counter)
-            failed |= put_u64(into, <uint64_t>rows[i].total)
+            failed |= put_dot(into, Dot(rows[i].origin, rows[i].counter)) or put_u64(into, <uint64_t>rows[i].total)
     return failed
 
 
@@ -359,15 +357,21 @@ cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil:
     return 0
 
 
+cdef inline int _begin_reset(Buffer* into, int kind, Slice name) noexcept nogil:
+    return put_u8(into, PartTag.PART_ELEMENT) or put_u8(into, <uint8_t>kind) or put_slice(into, name) or put_u8(into, 0)
+
+
 cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* element) noexcept nogil:
-    return (
-        put_u8(into, PartTag.PART_ELEMENT)
-        or put_u8(into, <uint8_t>kind)
-        or put_slice(into, name)
-        or put_u8(into, 0)
-        or put_varint(into, 0)
-        or put_floor_list(into, element.rows, element.row_count)
-    )
+    return _begin_reset(into, kind, name) or put_u8(into, 0) or put_floor_list(into, element.rows, element.row_count)
+
+
+cdef int put_total_reset(Buffer* into, int kind, Slice name, Row row) noexcept nogil:
+    row.is_hidden = False
+    if kind == KIND_STRING:
+        return put_u8(into, PartTag.PART_FLOORS) or put_floor_list(into, &row, 1, True)
+    # The dot makes replicas wait for the total, and so for the earlier ones.
+    cdef int failed = _begin_reset(into, kind, name) or put_u8(into, 1) or put_dot(into, Dot(row.origin, row.counter))
+    return failed or put_floor_list(into, &row, 1, True)
 
 
 cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil:

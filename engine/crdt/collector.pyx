@@ -201,7 +201,7 @@ cdef class Collector(CompactionFilter):
     cdef size_t _drop_totals(self, Row* rows, size_t size) noexcept nogil:
         """Make nothing of the rows of a settled key whose totals no longer count: how many it were."""
         cdef size_t i, dropped = 0
-        cdef uint64_t needed_run = 0
+        cdef uint64_t needed = 0    # the origin of a live total: it needs its newest floor, and its run
         cdef bint is_spent, needs_cut = False
         cdef Row* row
         # Backwards, because the marks of a field precede the totals that need them.
@@ -210,16 +210,16 @@ cdef class Collector(CompactionFilter):
             if row.origin == FIELD_CUT_ORIGIN:
                 is_spent = not needs_cut
             else:
-                is_spent = (row.counter or row.floor) and not row_live(row) and row.origin != needed_run and (
-                    vector_covers(self.holders, row.origin >> INCARNATION_BITS, row.origin)
-                )
+                is_spent = (row.counter or row.floor) and not row_live(row) and row.origin != field_run_origin(needed)
+                is_spent &= vector_covers(self.holders, row.origin >> INCARNATION_BITS, row.origin)
+                is_spent &= row.origin != needed
             if is_spent:
                 row.counter = row.floor = 0
                 row.total = row.floor_total = 0
                 row.fraction = row.floor_fraction = 0
                 dropped += 1
             elif row.counter > row.floor:
-                needed_run, needs_cut = field_run_origin(row.origin), needs_cut or row.is_hidden
+                needed, needs_cut = row.origin, needs_cut or row.is_hidden
         return dropped
 
     cdef bint _is_spared(self, Slice key) noexcept nogil:

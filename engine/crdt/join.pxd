@@ -32,8 +32,8 @@ cdef bint seen_covers(const Seen* seen, Dot dot) noexcept nogil
 cdef bint has_dot(const Element* element, Dot dot) noexcept nogil
 # Rows of a head, which carry its context, or those that a delta brings, which carry none.
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil
-# Keep the total of `row`, one of `rows`, as its origin's earlier one. The result is the copy; NULL when out of memory.
-cdef Row* keep_total(Row** rows, size_t* size, size_t* capacity, const Row* row) noexcept nogil
+# Put a row in its place among its origin's totals. Unlike a join, its floor resets none of the others.
+cdef int add_total(Row** rows, size_t* size, size_t* capacity, const Row* row) noexcept nogil
 cdef int join_register(
     Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank, bint yields
 ) noexcept nogil

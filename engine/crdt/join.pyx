@@ -1,17 +1,18 @@
 """The one join of states; see join.pxd for its laws."""
 
 from libc.stdint cimport uint64_t
-from libc.string cimport memmove, memset
+from libc.string cimport memmove
 
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.release_0_6.ttl_writes cimport join_ttl_write, join_ttl_writes
 from everwrite.crdt.state cimport (
-    Collection, Element, Head, Replacement, Row, TtlWrite, earlier_total, element_add_dot, head_collection,
-    head_is_fold, rows_find, rows_insert, rows_insert_at,
+    Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, head_is_fold, rows_find,
+    rows_insert, rows_insert_at, total_count,
 )
 from everwrite.crdt.ttl.entries cimport join_lifetime
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
 
@@ -57,52 +58,63 @@ cdef inline int _join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t 
     return Outcome.CHANGED if context | counter | floor | seen else Outcome.UNCHANGED
 
 
-cdef Row* keep_total(Row** rows, size_t* size, size_t* capacity, const Row* row) noexcept nogil:
-    cdef size_t at = row - rows[0]
-    if earlier_total(rows[0], size[0], row) == NULL:
-        if rows_insert_at(rows, size, capacity, at + 1, row.origin) == NULL:
-            return NULL
-    cdef Row* earlier = &rows[0][at + 1]
-    earlier[0] = rows[0][at]
-    earlier.context = earlier.seen = earlier.basis = 0
-    return earlier
+cdef int add_total(Row** rows, size_t* size, size_t* capacity, const Row* row) noexcept nogil:
+    cdef Row* held = rows[0]
+    cdef Row* end = held + size[0]
+    while held < end and held.origin <= row.origin and (
+        held.origin < row.origin or held.floor > max(row.floor, row.counter)
+    ):
+        held += 1
+    # Two rows are of one total if their ranges of time overlap.
+    if held == end or held.origin != row.origin or max(held.floor, held.counter) < row.floor:
+        if (held := rows_insert_at(rows, size, capacity, held - rows[0], row.origin)) == NULL:
+            return Status.ERR_MEMORY
+    return min(_join_row(held, row, 0, 0), 0)
+
+
+cdef void _forget_removed(Row* row, const Row* others, size_t count, uint64_t context) noexcept nogil:
+    """Clear a total that the other side has seen, and no longer has."""
+    cdef size_t i
+    for i in range(count):
+        context = 0 if others[i].counter == row.counter else context
+    if row.counter <= context:
+        row.counter = row.total = row.fraction = 0
 
 
 cdef int _join_totals(
-    Row** rows, size_t* size, size_t* capacity, Row* mine, const Row* theirs, const Row* their_earlier, uint64_t here,
+    Row** rows, size_t* size, size_t* capacity, size_t at, const Row* theirs, size_t count, uint64_t here,
     uint64_t there,
 ) noexcept nogil:
-    """`_join_row` for an origin that may have an earlier total. That goes with the greater floor."""
-    cdef Row* earlier = earlier_total(rows[0], size[0], mine)
-    if earlier == NULL and their_earlier == NULL:
+    """`_join_row` for an origin that may have several totals. Its rows begin at `at`."""
+    cdef Row* mine = &rows[0][at]
+    cdef size_t i, kept = 1, held = total_count(mine, rows[0] + size[0]), others = size[0] - held
+    if held == count == 1:
         return _join_row(mine, theirs, here, there)
-    cdef bint is_displaced = theirs.floor > mine.floor and their_earlier == NULL
-    cdef Row other
-    memset(&other, 0, sizeof(Row))
-    if their_earlier != NULL and theirs.floor >= mine.floor:
-        other = their_earlier[0]
-    elif max(theirs.counter, theirs.floor) < mine.floor:
-        other = theirs[0]
-    other.context = other.seen = 0
-    if theirs.floor > mine.floor:
-        if (earlier := keep_total(rows, size, capacity, mine)) == NULL:
+    cdef uint64_t before = hash64(slice_of(mine, held * sizeof(Row)), 0)
+    cdef uint64_t reset = max(mine[held - 1].floor, theirs[count - 1].floor)
+    cdef Row row, first = mine[0]
+    _join_row(&first, theirs, here, there)
+    for i in range(held):
+        _forget_removed(&mine[i], theirs, count, there)
+    for row in theirs[:count]:
+        _forget_removed(&row, &rows[0][at], size[0] - others, here)
+        if add_total(rows, size, capacity, &row) < 0:
             return Status.ERR_MEMORY
-        mine = earlier - 1
-    cdef int outcome = _join_row(mine, theirs, here, there)
-    if earlier == NULL:
-        return outcome
-    outcome |= _join_row(earlier, &other, here, there)
-    if earlier.counter <= earlier.floor or is_displaced or mine.counter <= mine.floor:
-        size[0] -= 1
-        memmove(earlier, earlier + 1, (rows[0] + size[0] - earlier) * sizeof(Row))
-    return outcome
+    mine, held = &rows[0][at], size[0] - others
+    mine[0] = first
+    for i in range(1, held):
+        mine[i].context = mine[i].seen = mine[i].basis = 0
+        if mine[i].counter > max(mine[i].floor, reset):
+            mine[kept] = mine[i]
+            kept += 1
+    memmove(mine + kept, mine + held, (others - at) * sizeof(Row))
+    size[0] = others + kept
+    return Outcome.CHANGED * (hash64(slice_of(mine, kept * sizeof(Row)), 0) != before)
 
 
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil:
     cdef int outcome = Outcome.UNCHANGED
-    cdef size_t at = 0, i = 0
-    cdef const Row* earlier
-    cdef Row* row
+    cdef size_t totals, at = 0, i = 0
     while i < count:
         # Both are sorted: one walk.
         while at < size[0] and mine[0][at].origin < theirs[i].origin:
@@ -110,9 +122,9 @@ cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs
         if at == size[0] or mine[0][at].origin != theirs[i].origin:
             if rows_insert_at(mine, size, capacity, at, theirs[i].origin) == NULL:
                 return Status.ERR_MEMORY
-        row, earlier = &mine[0][at], earlier_total(theirs, count, &theirs[i])
-        outcome |= _join_totals(mine, size, capacity, row, &theirs[i], earlier, row.context, theirs[i].context)
-        i += 1 + (earlier != NULL)
+        totals = total_count(&theirs[i], theirs + count)
+        outcome |= _join_totals(mine, size, capacity, at, &theirs[i], totals, mine[0][at].context, theirs[i].context)
+        i += totals
     return outcome
 
 
@@ -147,8 +159,8 @@ cdef int _join_element_rows(
         if row == NULL:
             return Status.ERR_MEMORY
         outcome |= _join_totals(
-            &mine.rows, &mine.row_count, &mine.row_capacity, row, &theirs.rows[i],
-            earlier_total(theirs.rows, theirs.row_count, &theirs.rows[i]), _context_of(context, context_size, origin),
+            &mine.rows, &mine.row_count, &mine.row_capacity, row - mine.rows, &theirs.rows[i],
+            total_count(&theirs.rows[i], theirs.rows + theirs.row_count), _context_of(context, context_size, origin),
             _context_of(seen.rows, seen.row_count, origin),
         )
     for i in range(mine.row_count):

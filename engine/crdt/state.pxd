@@ -102,8 +102,8 @@ cdef struct Row:
     # What one origin has done to a key. `context` is its entry of the key's causal context, 0 when there is none;
     # the counter pair is its running total as of `counter`; the floor is what resets have observed.
     # `seen`: up to which of the origin's updates, of whatever keys, the key's writers had seen; no part of the context.
-    # A second row of the origin may follow: its *earlier total*, from before an expiry that a renewal may undo. That
-    # has no context, and lasts only while both totals count and the first row keeps the floor at which it began.
+    # More rows of the origin may follow, newest first and without a context: the totals of its earlier lifetimes.
+    # Invariant: each ends below the floor of the row before it, and the last floor has reset all older totals.
     uint64_t origin
     uint64_t context
     uint64_t seen
@@ -349,9 +349,12 @@ cdef inline const Row* rows_find(const Row* rows, size_t size, uint64_t origin) 
     return NULL
 
 
-cdef inline Row* earlier_total(const Row* rows, size_t size, const Row* row) noexcept nogil:
-    """The second row of the origin of `row`, which is one of `rows`; NULL if there is none."""
-    return <Row*>row + 1 if row + 1 < rows + size and row[1].origin == row.origin else NULL
+cdef inline size_t total_count(const Row* row, const Row* end) noexcept nogil:
+    """The number of rows of an origin, from `row` on."""
+    cdef size_t count = 1
+    while row + count < end and row[count].origin == row.origin:
+        count += 1
+    return count
 
 
 cdef inline uint64_t head_context(const Head* head, uint64_t origin) noexcept nogil:

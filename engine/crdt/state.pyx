@@ -186,8 +186,6 @@ cdef int _decode_rows(
         flags = get_u8(r)
         if r.failed or flags & ~RowFlag.KNOWN_ROW_FLAGS or (i and origin < rows[0][i - 1].origin):
             return Status.ERR_DECODE
-        if i > 1 and origin == rows[0][i - 2].origin:
-            return Status.ERR_DECODE
         if flags & (RowFlag.HAS_SEEN | RowFlag.HAS_BASIS) and not with_context:
             return Status.ERR_DECODE
         row = rows_insert_at(rows, size, capacity, i, origin)

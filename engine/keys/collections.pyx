@@ -138,7 +138,7 @@ cdef int op_map_get(Keyspace keys, Slice key, Slice field, Slice* value) noexcep
 
 cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount, int64_t* result) noexcept nogil:
     cdef const Row* row
-    cdef bint anew = False
+    cdef int anew = 0
     cdef Slice shown
     cdef int64_t current = 0
     cdef int64_t total
@@ -157,7 +157,7 @@ cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount,
     status = sum_checked(current, amount, result)
     if status == Status.OK:
         row = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
-        anew = begins_anew(keys, row)
+        anew = begins_anew(keys, row, keys.element.rows + keys.element.row_count)
         fraction = kept_fraction(row, anew)
         status = next_total(row, anew, amount, &total)
     return fault_key(status, key) if status < 0 else increment_field(keys, field, total, anew, fraction)

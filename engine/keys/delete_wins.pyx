@@ -12,8 +12,8 @@ from everwrite.crdt.clock cimport Dot, Vector, dot_compare, put_dot, vector_cove
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    ELEMENT_KINDS, ROLE_RUN, SPACE_USER, YIELD_MARK, Head, Replacement, Row, earlier_total, head_context, head_expired,
-    head_hides_writes, head_kind, head_row, reset_row, rows_find,
+    ELEMENT_KINDS, ROLE_RUN, SPACE_USER, YIELD_MARK, Head, Replacement, Row, head_context, head_expired,
+    head_hides_writes, head_kind, head_row, reset_row, rows_find, total_count,
 )
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, replace_ttl_entries
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
@@ -238,10 +238,9 @@ cdef void _demote_replacement(Head* head, const Row* row) noexcept nogil:
 
 
 cdef inline void _reset_totals(Head* head, Row* row) noexcept nogil:
-    cdef Row* earlier = earlier_total(head.rows, head.size, row)
-    reset_row(row)
-    if earlier != NULL:
-        reset_row(earlier)
+    cdef size_t i
+    for i in range(total_count(row, head.rows + head.size)):
+        reset_row(&row[i])
 
 
 cdef int _defeat_updates(Keyspace keys, Head* head, Row* row) noexcept nogil:

@@ -31,15 +31,17 @@ cdef int put_eviction(Keyspace keys) noexcept nogil
 # and load it again. Not within a group.
 cdef int reset_increments(Keyspace keys, Slice key) noexcept nogil
 
-# Whether this store's next increment of the loaded key, or element, begins its running total anew, where nothing
-# of the old one is left, or may be left anywhere: `row` is its own. The change then carries a floor of `zero` under
-# the timestamp just below its own, so that it doesn't matter who still has the old total and its floor.
-cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil
+cdef enum:
+    SPARING_RESTART = 2
+
+# Whether this store's next increment restarts its total, which is `row`: 0, 1, or SPARING_RESTART to keep the earlier
+# ones. The change then has a floor of `zero` just below its own timestamp, so it does not matter who has the old total.
+cdef int begins_anew(Keyspace keys, const Row* row, const Row* end) noexcept nogil
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil  # the same, where there is no total of its own
 cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil
-cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil
+cdef int put_string_total(Keyspace keys, int64_t total, int anew, uint64_t fraction) noexcept nogil   # a whole update
 cdef int put_element_total(
-    Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero, uint64_t fraction=*,
+    Keyspace keys, int kind, Slice name, int64_t total, int anew, int64_t zero, uint64_t fraction=*,
     const Dot* guard=*,     # an update that replicas must merge first
 ) noexcept nogil
 cdef int sum_checked(int64_t a, int64_t b, int64_t* result) noexcept nogil

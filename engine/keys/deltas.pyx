@@ -5,17 +5,19 @@ from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport (
     ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_TOMBSTONE, Change, change_parse,
-    put_bounded_expiry, put_change, put_clear, put_deadline_over, put_element_reset, put_expiry, put_floor_fraction,
-    put_floor_list, put_floors, put_register, put_register_end, put_seen, put_stamp,
+    put_bounded_expiry, put_change, put_clear, put_counter, put_deadline_over, put_element_reset, put_expiry,
+    put_floor_fraction, put_floor_list, put_floors, put_register, put_register_end, put_seen, put_stamp,
+    put_total_reset,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, put_dot, vector_get, vector_raise
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, IF_SET, TTL_EVICTED, Kind, Row, TtlWrite, element_has_increments, head_context, head_deadline,
-    head_live_kinds, head_string_live, head_ttl_dot, row_live, rows_find,
+    DECIMAL_ROW, IF_SET, TTL_EVICTED, Head, Kind, Row, TtlWrite, element_has_increments, head_context, head_count,
+    head_deadline, head_live_kinds, head_string_live, head_ttl_dot, row_live, rows_find, total_count,
 )
+from everwrite.crdt.ttl.lifetimes cimport ends_before_key
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.changes.coalescing cimport coalesce_delta
@@ -28,6 +30,7 @@ from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.preloading cimport preload_merge
+from everwrite.keys.ttl.hidden_removals cimport TOTALS_MAX, put_surplus_total
 from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content, put_lifetime
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.siblings cimport shows_siblings
@@ -283,6 +286,12 @@ cdef int put_element(
     # A new lifetime overwrites nothing of the hidden one, which a renewal may bring back for longer.
     if keys.expired and flags and not TRAITS[kind].replaced and hides_expired_content(keys):
         removes = False
+    cdef size_t reset = keys.element.row_count
+    if reset and removes and flags and keys.head.lifetime.first_ended:
+        for i in range(reset):
+            if row_live(&keys.element.rows[i]) and put_total_reset(&keys.delta, kind, name, keys.element.rows[i]):
+                return Status.ERR_MEMORY
+        reset = 0
     if buffer_reserve(&keys.delta, ELEMENT_PART_BYTES_MAX + name.size + value.size) < 0:
         return Status.ERR_MEMORY
     cdef uint8_t* at = keys.delta.data + keys.delta.size
@@ -301,7 +310,7 @@ cdef int put_element(
     keys.delta.size = at + store_varint(at, keys.element.size) - keys.delta.data
     for i in range(keys.element.size):
         failed |= put_dot(&keys.delta, keys.element.dots[i].dot)
-    return failed | put_floor_list(&keys.delta, keys.element.rows, keys.element.row_count)
+    return failed | put_floor_list(&keys.delta, keys.element.rows, reset)
 
 
 cdef bint takes_updates(Keyspace keys) noexcept nogil:
@@ -400,11 +409,17 @@ cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) n
     return sum_checked(live, amount, &live)
 
 
-cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil:
-    if row != NULL and (row.counter or row.floor):
-        return keys.absent or not row_live(row)
+cdef int begins_anew(Keyspace keys, const Row* row, const Row* end) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef size_t count = total_count(row, end) if row != NULL and (row.counter or row.floor) else 0
+    if count and row_live(row) and not keys.absent:
+        # The increment joins the longest lifetime, and must not take the earlier ones there.
+        count = count if head.lifetime.next_end else TOTALS_MAX
+        return SPARING_RESTART * (count < TOTALS_MAX and ends_before_key(head, Dot(row.origin, row.counter)))
     # A total of this origin may be hidden.
-    return keys.head.lifetime.first_ended != 0 or begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
+    if head.lifetime.first_ended or hides_expired_content(keys) or (count > 1 and not keys.absent):
+        return SPARING_RESTART
+    return count != 0 or begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
 
 
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil:
@@ -420,18 +435,24 @@ cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil:
     return delta_begin(keys)
 
 
-cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil:
-    cdef uint64_t below = keys.clock.last - 1
-    # An empty record first: the origin's total has only expired, and becomes its earlier one.
-    cdef bint keeps = keys.head.lifetime.first_ended != 0 or hides_expired_content(keys)
-    cdef int failed = put_varint(&keys.delta, 1 + keeps)
-    if keeps:
-        failed |= put_dot(&keys.delta, Dot(keys.own_origin, 0)) or put_u64(&keys.delta, 0)
-    return failed or put_dot(&keys.delta, Dot(keys.own_origin, below)) or put_u64(&keys.delta, <uint64_t>zero)
+cdef int _put_start_floor(Keyspace keys, int64_t zero, int anew) noexcept nogil:
+    cdef Row start = Row(keys.own_origin, 0, 0, keys.clock.last - 1, zero, 0, 0, 0, 0, 0, False)
+    return put_floor_list(&keys.delta, &start, anew != 0, anew & SPARING_RESTART != 0)
+
+
+cdef int put_string_total(Keyspace keys, int64_t total, int anew, uint64_t fraction) noexcept nogil:
+    cdef int status = delta_begin_total(keys, anew) or put_removals(keys, Kind.KIND_STRING)
+    if anew & SPARING_RESTART:      # first, or the total would replace the one that it spares
+        status = status or put_surplus_total(keys, Kind.KIND_STRING, empty_slice())
+        status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, anew)
+    status = status or put_counter(&keys.delta, total, fraction)
+    if anew == 1:
+        status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, anew)
+    return status or delta_end(keys)
 
 
 cdef int put_element_total(
-    Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero, uint64_t fraction=0,
+    Keyspace keys, int kind, Slice name, int64_t total, int anew, int64_t zero, uint64_t fraction=0,
     const Dot* guard=NULL,
 ) noexcept nogil:
     cdef uint8_t flags = ELEMENT_TOTAL | (ELEMENT_FRACTION if fraction else 0)
@@ -442,4 +463,5 @@ cdef int put_element_total(
     failed |= put_varint(&keys.delta, guard != NULL)
     if guard != NULL:
         failed |= put_dot(&keys.delta, guard[0])
-    return failed | (put_floor_anew(keys, zero) if anew else put_varint(&keys.delta, 0))
+    failed |= _put_start_floor(keys, zero, anew)
+    return failed or (put_surplus_total(keys, kind, name) if head_count(&keys.head, Kind.KIND_HIDDEN) and anew else 0)

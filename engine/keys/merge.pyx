@@ -12,16 +12,17 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.databases cimport reserved_range_of
 from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, no_sum
-from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
+from everwrite.crdt.join cimport (
+    CONFLICT, Seen, add_total, join_expiry, join_head, join_register, join_replacement, join_rows,
+)
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.release_0_6.ttl_writes cimport prune_ttl_writes
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
     CREATION_NAME, ELEMENT_KINDS, KIND_FIELD_TTL, KIND_HIDDEN, KIND_STRING, SHOWN_KINDS, SPACE_USER, TTL_EVICTED,
-    Collection, Head, Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context,
-    head_count, head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind,
+    Collection, Element, Head, Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection,
+    head_context, head_count, head_deadline, head_decode, head_encode, head_evicted, head_expired, head_find, head_kind,
     head_partial_deadline, head_row, head_string_live, head_ttl_dot, head_write_dot, put_expiry_key, reset_row,
-    rows_insert_at,
 )
 from everwrite.crdt.ttl.entries cimport ALL_ROLES, WRITTEN_ROLES, merge_lifetime_part, replace_ttl_entries
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
@@ -384,13 +385,10 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 if status & CONFLICT and not own:
                     status = _note_lost(keys, &stood, &came)
         elif part.tag == PART_COUNTER:
-            status = _delta_counter(keys, change, &part, r)
+            row = _row_of_total(change, &part)
+            status = join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, &row, 1)
         elif part.tag == PART_FLOORS:
-            for i in range(part.floor_count):
-                floor_at(part.floors, i, &row)
-                status = join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, &row, 1)
-                if status < 0:
-                    break
+            status = _join_floors(&keys.head.rows, &keys.head.size, &keys.head.capacity, &part)
         elif part.tag == PART_EXPIRY and not _has_lifetime_part(r):
             dot = part.over if part.flags & TTL_EVICTED else change.dot
             status = join_expiry(&keys.head, dot, part.deadline, part.flags)
@@ -461,21 +459,20 @@ cdef inline Row _row_of_total(const Change* change, const Part* part) noexcept n
     return row
 
 
-cdef inline bint _keeps_earlier_total(const Part* part) noexcept nogil:
-    """Whether the floor that restarts a total follows an empty record; see `put_floor_anew`."""
-    return part.floor_count == 2 and load_u64(part.floors + 8) == 0 and load_u64(part.floors + 16) == 0
+cdef inline bint _spares_totals(const Part* part) noexcept nogil:
+    """Whether the part's floors begin with an empty record; see `put_floor_list`."""
+    return part.floor_count and load_u64(part.floors + 8) == 0 and load_u64(part.floors + 16) == 0
 
 
-cdef int _delta_counter(Keyspace keys, const Change* change, const Part* part, Reader rest) noexcept nogil:
-    cdef Row rows[2]
-    cdef Part floors
-    cdef bint keeps = reader_left(&rest) and part_next(&rest, &floors) == 1 and _keeps_earlier_total(&floors)
-    rows[0] = _row_of_total(change, part)
-    if keeps:
-        floor_at(floors.floors, 1, &rows[1])
-        rows[0].floor, rows[0].floor_total = rows[1].floor, rows[1].floor_total
-        rows[1].origin, rows[1].floor, rows[1].floor_total = change.dot.origin, 0, 0
-    return join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, rows, 1 + keeps)
+cdef int _join_floors(Row** rows, size_t* size, size_t* capacity, const Part* part) noexcept nogil:
+    cdef int status = Status.OK
+    cdef Row pair[2]
+    cdef size_t i
+    for i in range(part.floor_count):
+        floor_at(part.floors, i, &pair[0])
+        floor_at(part.floors, 0, &pair[1])
+        status |= join_rows(rows, size, capacity, pair, 1 + _spares_totals(part))
+    return status
 
 
 cdef inline bint _element_yields(const Change* change, int kind) noexcept nogil:
@@ -559,32 +556,25 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     cdef Row row
     cdef Collection* held
     cdef int status = Status.OK
-    cdef size_t i
+    cdef Element* given = &keys.their_element
     cdef bint yields
-    element_clear(&keys.their_element)
+    element_clear(given)
     if part.flags & ELEMENT_WRITE and not is_defeated(&keys.head, change):
         # A trace can leave others that it has seen, and must still sort after them.
         yields = _element_yields(change, part.kind) and not (<DataType>DATA_TYPES[part.kind]).is_trace(part.value)
-        status = element_add_dot(&keys.their_element, change.dot, part.value, yields)
+        status = element_add_dot(given, change.dot, part.value, yields)
+    if part.floor_count:
+        status |= _join_floors(&given.rows, &given.row_count, &given.row_capacity, part)
     if part.flags & ELEMENT_TOTAL:
         row = _row_of_total(change, part)
         if is_defeated(&keys.head, change):
             reset_row(&row)
-        status |= join_rows(
-            &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, &row, 1
-        )
-    for i in range(part.floor_count):
-        floor_at(part.floors, i, &row)
-        status |= join_rows(
-            &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, &row, 1
-        )
+        status |= join_rows(&given.rows, &given.row_count, &given.row_capacity, &row, 1)
+    if _spares_totals(part) and not (part.flags and is_defeated(&keys.head, change)):
+        floor_at(part.floors, 0, &row)
+        status |= add_total(&given.rows, &given.row_count, &given.row_capacity, &row)
     if status < 0:
         return status
-    if part.flags & ELEMENT_TOTAL and _keeps_earlier_total(part) and keys.their_element.row_count == 1:
-        if rows_insert_at(
-            &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, 1, row.origin
-        ) == NULL:
-            return Status.ERR_MEMORY
     if part.flags and not TRAITS[part.kind].hidden:
         held = head_collection(&keys.head, part.kind)
         if held == NULL:

@@ -10,7 +10,7 @@ from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
 from everwrite.crdt.state cimport (
     SHOWN_BYTES, Element, ElementDot, Kind, Replacement, Row, element_clear, element_has_increments, head_context,
-    head_count, head_deadline, head_kind, reset_row, row_live, rows_find, show_element,
+    head_count, head_deadline, head_kind, reset_row, row_live, rows_find, show_element, total_count,
 )
 from everwrite.crdt.ttl.entries cimport WRITTEN_ROLES, replace_ttl_entries
 from everwrite.crdt.visibility cimport live_elements_view
@@ -102,12 +102,12 @@ cdef int _find_losses(Keyspace keys, int kind, Slice name, Replacement loser, Lo
 
 cdef int _find_reset(const Element* element, Dot upto, Element* into) noexcept nogil:
     """Give `into` the floor that resets an origin's increments of `element`, unless it has made later ones."""
-    cdef const Row* found = rows_find(element.rows, element.row_count, upto.origin)
-    if found == NULL or not found.floor < found.counter <= upto.timestamp:
-        return Status.OK
-    cdef Row row = found[0]
-    reset_row(&row)
-    return join_rows(&into.rows, &into.row_count, &into.row_capacity, &row, 1)
+    cdef Row row
+    for row in element.rows[: element.row_count]:
+        if row.origin == upto.origin and row.floor < row.counter <= upto.timestamp:
+            reset_row(&row)
+            return join_rows(&into.rows, &into.row_count, &into.row_capacity, &row, 1)
+    return Status.OK
 
 
 cdef int _remove_dots(Keyspace keys, int kind, Slice name, Slice dots) noexcept nogil:
@@ -155,9 +155,10 @@ cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after, bint replaces) 
 cdef int _write_string_whole(Keyspace keys, Slice key) noexcept nogil:
     """Turn the increments and bit writes of the loaded string into a SET."""
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
+    cdef const Row* end = keys.head.rows + keys.head.size
     cdef Buffer copy
     cdef Slice value
-    if not head_count(&keys.head, Kind.KIND_BITS) and (own == NULL or not row_live(own)):
+    if not (head_count(&keys.head, Kind.KIND_BITS) or (own != NULL and (row_live(own) or total_count(own, end) > 1))):
         return Status.OK
     cdef int status = show_with_bits(keys, &value)
     buffer_init(&copy)

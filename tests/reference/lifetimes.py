@@ -11,6 +11,7 @@ from math import inf
 type Time = tuple[float, int]
 START: Time = (0, 0)
 NEVER: Time = (inf, 0)
+TOTALS_MAX = 8  # of one region: a further one displaces the last but one, if that has ended
 CONDITIONS = {
     "": lambda old, new: True,
     "nx": lambda old, new: old == inf,
@@ -113,7 +114,7 @@ class View:
         ttls = self.ttls_of(self.rest.life)
         if newest and self._run_at(newest.region, newest.time) is self.rest and newest.time >= _late_from(ttls):
             self.deadline = inf if any(each.until == self.deadline for each in ttls) else self.deadline
-        self.shown = sorted((each for each in self.writes if self._shows(each)), key=_time)
+        self.shown = sorted((each for each in self.writes if self.end_of(each) > now_ms), key=_time)
 
     def _rank(self, run: Run) -> tuple[float, Time, Time]:
         """Of equally long runs, the one whose deadline was written last."""
@@ -155,15 +156,8 @@ class View:
         total = (each for each in self.writes if each.action == "count" and each.total == write.total)
         return max(map(_time, total)) if write.action == "count" else write.time
 
-    def _shows(self, write: Update) -> bool:
-        """A region's total also shows while its earlier one does."""
-        earlier = [
-            each
-            for each in self.writes
-            if each.action == write.action == "count" and each.region == write.region and each.total < write.total
-        ]
-        ends = (self.deadline_of(self.run_of(each), self.written_at(each)) for each in (write, *earlier[:1]))
-        return min(max(ends), self.deadline) > self.now_ms
+    def end_of(self, write: Update) -> float:
+        return min(self.deadline_of(self.run_of(write), self.written_at(write)), self.deadline)
 
     def value(self) -> dict[str, str] | str | None:
         if any(each.action == "add" for each in self.shown):
@@ -331,10 +325,12 @@ class Replica:
         self._add(view, update)
         own = [each for each in view.writes if each.action == "count" and each.region == self.region]
         last = max(own, key=_time, default=None)
-        update.total = last.total if last in view.shown else update.time
-        if last not in view.shown:
-            # A region keeps one earlier total for a renewal.
-            update.removes |= {each for each in own if each.total != last.total}
+        run = last and view.run_of(last)
+        continues = last in view.shown and (run is view.rest or view.deadline_of(run) >= view.deadline)
+        update.total = last.total if continues else update.time
+        totals = sorted({each.total for each in own})
+        if not continues and len(totals) >= TOTALS_MAX:
+            update.removes |= {each for each in own if each.total == totals[-2] and each not in view.shown}
 
     def _hset(self, view, update, name, value=""):
         update.action, update.name, update.value = "add", name, value

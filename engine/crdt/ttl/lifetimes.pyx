@@ -7,7 +7,7 @@ from everwrite.crdt.change cimport inlined_int
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
     ROLE_CLAIM, ROLE_EVICTION, ROLE_OPEN_RUN, ROLE_RUN, ROLE_SUMMARY, ROLE_TICK, ROLE_TTL, Head, Lifetime, Row,
-    TtlEntry, earlier_total, head_is_fold, register_deadline,
+    TtlEntry, head_is_fold, register_deadline,
 )
 from everwrite.crdt.ttl.entries cimport ADOPTED_SLOT, DERIVED_ENTRIES, is_sealed, ttl_entry
 from everwrite.util.coding cimport empty_slice, slice_of
@@ -317,12 +317,12 @@ cdef uint64_t next_boundary(const Head* head, uint64_t timestamp) noexcept nogil
     return found
 
 
-cdef bint is_hidden_total(const Head* head, const Row* rows, size_t size, const Row* row) noexcept nogil:
-    """An earlier total lasts only as long as the current one, which therefore shows while the earlier one does."""
-    cdef const Row* earlier = earlier_total(rows, size, row)
-    if earlier != NULL and earlier.floor < earlier.counter and not is_hidden_total(head, rows, size, earlier):
-        return False
+cdef bint is_hidden_total(const Head* head, const Row* row) noexcept nogil:
     return row.floor < row.counter and is_hidden_write(head, Dot(row.origin, row.counter))
+
+
+cdef bint ends_before_key(const Head* head, Dot write) noexcept nogil:
+    return _run_of(head, write).deadline < head.lifetime.ends
 
 
 cdef void hide_string(Head* head) noexcept nogil:
@@ -331,7 +331,7 @@ cdef void hide_string(Head* head) noexcept nogil:
     if head.lifetime.first_ended and has_value(head) and head.dot.timestamp < _run_of_register(head).cut:
         head.hides_register, head.tombstone, head.hidden_value, head.value = True, True, head.value, empty_slice()
     for i in range(head.size):
-        head.rows[i].is_hidden = is_hidden_total(head, head.rows, head.size, &head.rows[i])
+        head.rows[i].is_hidden = is_hidden_total(head, &head.rows[i])
 
 
 cdef void reveal_string(Head* head) noexcept nogil:

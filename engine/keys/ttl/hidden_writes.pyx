@@ -5,7 +5,7 @@ from libc.string cimport memset
 
 from everwrite.crdt.change cimport ELEMENT_TOTAL, PART_ELEMENT, Change, Part, dot_at, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.join cimport Seen, has_dot, join_rows, keep_total, seen_covers
+from everwrite.crdt.join cimport Seen, add_total, has_dot, seen_covers
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
     ARCHIVED_RUN, CREATION_NAME, EMPTY_TAG, HIDDEN_WRITE, KIND_HIDDEN, KIND_LAST, KIND_SET, TAG_AT, Element, ElementDot,
@@ -62,25 +62,13 @@ cdef void _splitter_free(Splitter* splitter) noexcept nogil:
     element_free(&splitter.whole)
 
 
-cdef int _add_row(Element* element, const Row* row) noexcept nogil:
-    """Add a row of one side. An origin's earlier total may lie on the other side than its current one."""
-    cdef Row* held = <Row*>rows_find(element.rows, element.row_count, row.origin)
-    if held == NULL or not held.counter > held.floor > row.counter > row.floor:
-        return min(join_rows(&element.rows, &element.row_count, &element.row_capacity, row, 1), 0)
-    if (held := keep_total(&element.rows, &element.row_count, &element.row_capacity, held)) == NULL:
-        return Status.ERR_MEMORY
-    held[0] = row[0]
-    held.is_hidden = False
-    return Status.OK
-
-
 cdef int add_side(Element* whole, const Element* side) noexcept nogil:
     cdef int status = Status.OK
     cdef size_t i
     for i in range(side.size):
         status = status or element_add_dot(whole, side.dots[i].dot, side.dots[i].value, side.dots[i].yields)
     for i in range(side.row_count):
-        status = status or _add_row(whole, &side.rows[i])
+        status = status or add_total(&whole.rows, &whole.row_count, &whole.row_capacity, &side.rows[i])
     return status
 
 
@@ -130,7 +118,7 @@ cdef bint _is_hidden(const Splitter* splitter, Dot write) noexcept nogil:
 
 
 cdef inline bint _is_hidden_row(const Splitter* splitter, const Row* row) noexcept nogil:
-    return splitter.rule != NULL and is_hidden_total(splitter.rule, splitter.whole.rows, splitter.whole.row_count, row)
+    return splitter.rule != NULL and is_hidden_total(splitter.rule, row)
 
 
 cdef int _store_side(Keyspace keys, const Splitter* splitter, bint hidden) noexcept nogil:
@@ -138,14 +126,18 @@ cdef int _store_side(Keyspace keys, const Splitter* splitter, bint hidden) noexc
     cdef int kind = name.data[0], status = Status.OK
     cdef Element* side = &keys.their_element
     cdef ElementDot write
-    cdef size_t i
+    cdef Row row, first
     element_clear(side)
     for write in splitter.whole.dots[: splitter.whole.size if has_dependent_writes(kind) or not hidden else 0]:
         if _is_hidden(splitter, write.dot) == hidden:
             status = status or element_add_dot(side, write.dot, write.value, write.yields)
-    for i in range(splitter.whole.row_count):
-        if _is_hidden_row(splitter, &splitter.whole.rows[i]) == hidden:
-            status = status or _add_row(side, &splitter.whole.rows[i])
+    for row in splitter.whole.rows[: splitter.whole.row_count]:
+        if _is_hidden_row(splitter, &row) == hidden:
+            # Each side has the origin's newest floor, so that an earlier total is never continued.
+            first = rows_find(splitter.whole.rows, splitter.whole.row_count, row.origin)[0]
+            first.counter = first.total = first.fraction = 0
+            status = status or add_total(&side.rows, &side.row_count, &side.row_capacity, &first)
+            status = status or add_total(&side.rows, &side.row_count, &side.row_capacity, &row)
     keys.encoded.size = 0
     status = status or element_encode(side, &keys.encoded)
     cdef Slice stored = buffer_slice(&splitter.hidden if hidden else &splitter.shown)

@@ -473,7 +473,7 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
     cdef Head* head = &keys.head
     cdef RecordEdit edit
     cdef TtlEntry* run
-    cdef bint is_recent, has_live_run = False
+    cdef bint has_live_run = False
     cdef size_t i
     upto_ms = min(upto_ms, head.lifetime.hidden_upto)
     if not 0 < head.lifetime.first_ended <= upto_ms or (keys.expired and head_count(head, KIND_HIDDEN) < FEW_HIDDEN):
@@ -487,14 +487,12 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
             head.record.entries[i].cut = cut_of_run(head, &head.record.entries[i], upto_ms)
     hide_string(head)
     edit.actions = DROPS_HIDDEN
-    status = put_hidden_string(keys, True) or put_cut_elements(keys) or put_ended_runs(keys, upto_ms)
+    status = put_hidden_string(keys, True, True) or put_cut_elements(keys) or put_ended_runs(keys, upto_ms)
     edit.status = min(status, 0)
     if status == 0:
         for i in range(head.record.count):
             run = &head.record.entries[i]
-            # A total that shows for the sake of its earlier one loses its run here, and must not become late by that.
-            is_recent = run.role == ROLE_RUN and run.dot.timestamp >= timestamp_at(upto_ms + 1)
-            run.is_replaced = run.role >= ROLE_RUN and run.deadline <= upto_ms and not is_recent
+            run.is_replaced = run.role >= ROLE_RUN and run.deadline <= upto_ms
             has_live_run |= run.has_content and not run.is_replaced
         edit.ends_content, edit.ends_register = head.lifetime.ends <= upto_ms, head.hides_register
         edit.forgets_upto, edit.summarizes_all = upto_ms, not (has_live_run or _has_set_value(head))

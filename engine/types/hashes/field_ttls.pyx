@@ -83,26 +83,26 @@ cdef inline int _put_run(Keyspace keys, Slice field, int64_t deadline_ms) noexce
     return _put_mark(keys, field, field_run_origin(keys.own_origin), keys.clock.last, deadline_ms or INT64_MAX)
 
 
-cdef int _put_counting_run(Keyspace keys, Slice field) noexcept nogil:
+cdef int _put_counting_run(Keyspace keys, Slice field, bint anew) noexcept nogil:
     if keys.expired or head_find(&keys.head, KIND_FIELD_TTL) == NULL or not shares_lifetimes(keys, keys.loaded_key()):
         return Status.OK
     cdef int64_t deadline = keys.load_element(KIND_MAP, field)
     if deadline <= 0 or (deadline := loaded_field_deadline(keys, field)) < 0:
         return <int>deadline
     cdef const Row* own = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
-    if own != NULL and row_live(own) and field_run_deadline(&keys.element, own) == (deadline or INT64_MAX):
+    if not anew and own != NULL and field_run_deadline(&keys.element, own) == (deadline or INT64_MAX):
         return Status.OK
     return _put_run(keys, field, deadline)
 
 
-cdef int increment_field(Keyspace keys, Slice field, int64_t total, bint anew, uint64_t fraction) noexcept nogil:
+cdef int increment_field(Keyspace keys, Slice field, int64_t total, int anew, uint64_t fraction) noexcept nogil:
     cdef bint creates = keys.absent or not element_live(&keys.element)
     anew |= creates and shares_lifetimes(keys, keys.loaded_key())
     cdef int64_t zero = FIELD_CREATED if creates and anew and may_share_lifetimes(keys, keys.loaded_key()) else 0
     return (
         delta_begin_total(keys, anew) or put_removals(keys, KIND_MAP)
         or put_element_total(keys, KIND_MAP, field, <int64_t>(<uint64_t>total + zero), anew, zero, fraction)
-        or _put_counting_run(keys, field) or delta_end(keys)
+        or _put_counting_run(keys, field, anew) or delta_end(keys)
     )
 
 

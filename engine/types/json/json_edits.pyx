@@ -323,7 +323,8 @@ cdef class JsonDocument(JsonView):
                 self.replace(node, result)
                 return result
         row = rows_find(self.keys.element.rows, self.keys.element.row_count, self.keys.own_origin)
-        cdef bint anew = begins_anew(self.keys, row), decimal = type(result) is float
+        cdef int anew = begins_anew(self.keys, row, self.keys.element.rows + self.keys.element.row_count)
+        cdef bint decimal = type(result) is float
         if row != NULL and not anew:
             own, masks = row[0], False      # this origin's first increment has marked the item
         # As for INCRBYFLOAT, the change records the decimal difference, so one region gets the results of doubles.

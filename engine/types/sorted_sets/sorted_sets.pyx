@@ -13,7 +13,7 @@ from everwrite.crdt.scores cimport (
 )
 from everwrite.crdt.state cimport (
     IF_FIRST, IF_GREATER, IF_LESS, KIND_SORTED_SET, MAX_KEY, Element, Row, element_live, head_count, head_find,
-    rows_find, rows_insert,
+    rows_find, rows_insert, rows_insert_at,
 )
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
@@ -115,11 +115,11 @@ cdef int _fit_total(Keyspace keys, bint anew, double* total, double* shown) noex
     cdef int _attempt
     cdef Element* element = &keys.element
     cdef Row* row = rows_insert(&element.rows, &element.row_count, &element.row_capacity, keys.own_origin)
+    if row != NULL and anew:
+        row = rows_insert_at(&element.rows, &element.row_count, &element.row_capacity, row - element.rows, row.origin)
     if row == NULL:
         return Status.ERR_MEMORY
     row.counter = UINT64_MAX
-    if anew:
-        row.floor = 0
     row.total = <int64_t>score_bits(total[0])
     plain = element_score(element)
     if plain == shown[0]:
@@ -145,7 +145,7 @@ cdef int op_sorted_set_increment(Keyspace keys, Slice key, Slice member, double*
     cdef double amount = score[0]
     cdef double total = amount
     cdef double shown = amount
-    cdef bint anew = False
+    cdef int anew = 0
     cdef bint live
     cdef int failed
     cdef int status = keys.begin_as(key, KIND_SORTED_SET)
@@ -165,7 +165,7 @@ cdef int op_sorted_set_increment(Keyspace keys, Slice key, Slice member, double*
             return fault_key(Status.ERR_OVERFLOW, key)
     row = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
     # Beside an old total that no longer counts, floats would lose small amounts, too.
-    anew = begins_anew(keys, row)
+    anew = begins_anew(keys, row, keys.element.rows + keys.element.row_count)
     if row != NULL and not anew:
         total += score_of_bits(<uint64_t>row.total)
     if not isfinite(total):

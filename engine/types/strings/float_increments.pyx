@@ -7,19 +7,17 @@ from libc.stdio cimport snprintf
 from libc.stdlib cimport strtold
 from libc.string cimport memcpy
 
-from everwrite.crdt.change cimport ELEMENT_WRITE, PART_FLOORS, put_counter
+from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, KIND_BITS, KIND_MAP, KIND_MULTI, KIND_STRING, MAX_KEY, Row, decimal_sum, head_count, head_deadline,
-    row_amount, rows_find, show_element,
+    DECIMAL_ROW, KIND_BITS, KIND_MAP, KIND_MULTI, MAX_KEY, Row, decimal_sum, head_count, head_deadline, row_amount,
+    rows_find, show_element,
 )
 from everwrite.types.strings.bit_writes cimport op_fold_bits
-from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_floor_anew, put_removals,
-)
+from everwrite.keys.deltas cimport begins_anew, delta_begin, delta_end, put_element, put_removals, put_string_total
 from everwrite.types.hashes.field_ttls cimport begin_fields, increment_field, loaded_field_deadline, put_kept_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.strings.strings cimport op_get, op_set, set_register
-from everwrite.util.coding cimport Slice, empty_slice, put_u8, slice_of
+from everwrite.util.coding cimport Slice, empty_slice, slice_of
 from everwrite.util.fixed_point cimport fixed_floor, fixed_fraction, fixed_in_range, fixed_t, parse_fixed
 from everwrite.util.status cimport Status, fault_key
 
@@ -28,7 +26,7 @@ from everwrite.util.status cimport Status, fault_key
 cdef struct Total:
     int64_t whole
     uint64_t fraction
-    bint anew
+    int anew
 
 
 cdef bint parse_long_double(Slice text, long double* value) noexcept nogil:
@@ -79,7 +77,7 @@ cdef bint _next_total(
     amount = target
     if not keys.absent:
         amount = amount - decimal_sum(base, rows, size)
-    total.anew = begins_anew(keys, row)
+    total.anew = begins_anew(keys, row, rows + size)
     if row != NULL and not total.anew:
         amount = amount + row_amount(row)
     if not fixed_in_range(amount):
@@ -130,12 +128,7 @@ cdef int op_increment_float(Keyspace keys, Slice key, long double amount, FloatT
     if not _next_total(keys, shown, _text(result), base, keys.head.rows, keys.head.size, &total):
         deadline = 0 if keys.absent else head_deadline(&keys.head)
         return min(op_set(keys, key, _text(result), 0, deadline, NULL, NULL), 0)
-    status = delta_begin_total(keys, total.anew)
-    status = status or put_removals(keys, KIND_STRING)
-    status = status or put_counter(&keys.delta, total.whole, total.fraction)
-    if status == Status.OK and total.anew:
-        status = put_u8(&keys.delta, PART_FLOORS) | put_floor_anew(keys, 0)
-    return status if status < 0 else delta_end(keys)
+    return put_string_total(keys, total.whole, total.anew, total.fraction)
 
 
 cdef int op_map_increment_float(

@@ -5,19 +5,19 @@ An operation checks the bucket's policy first, then tries the fast path, and oth
 
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
+from everwrite.crdt.change cimport put_expiry, put_register
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.types.strings.bit_writes cimport op_fold_bits
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
-    put_large_register, put_removals, put_resets, sum_checked,
+    begins_anew, delta_begin, delta_end, kept_fraction, next_total, put_large_register, put_resets, put_string_total,
+    sum_checked,
 )
 from everwrite.keys.fast_path cimport get_short, increment_quick, set_plain
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
 from everwrite.types.strings.siblings cimport one_sibling, op_sibling_write
 from everwrite.storage.memtable cimport LARGE_VALUE
-from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, put_u8, slice_of
+from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status, fault_key
 
@@ -138,7 +138,7 @@ cdef int _increment(Keyspace keys, Slice key, int64_t amount, int64_t* result) n
 
 cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
     cdef const Row* row
-    cdef bint anew = False
+    cdef int anew = 0
     cdef Slice shown
     cdef int64_t current = 0
     cdef int64_t total
@@ -156,15 +156,7 @@ cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* 
         status = op_fold_bits(keys)
     if status == Status.OK:
         row = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
-        anew = begins_anew(keys, row)
+        anew = begins_anew(keys, row, keys.head.rows + keys.head.size)
         fraction = kept_fraction(row, anew)
         status = next_total(row, anew, amount, &total)
-    if status < 0:
-        return fault_key(status, key)
-    status = delta_begin_total(keys, anew)
-    status = status or put_removals(keys, Kind.KIND_STRING)
-    status = status or put_counter(&keys.delta, total, fraction)
-    if status == Status.OK and anew:
-        status = put_u8(&keys.delta, PART_FLOORS) | put_floor_anew(keys, 0)
-    status = status or delta_end(keys)
-    return status
+    return fault_key(status, key) if status < 0 else put_string_total(keys, total, anew, fraction)

@@ -184,11 +184,11 @@ def test_a_state_keeps_an_earlier_total_beside_a_newer_current_one():
     for _ in range(2):
         compact_only(c, *stores)
         exchange(*stores)
-    assert [db.map(KEY)[b"hits"] for db in stores] == [b"1110"] * 3
+    assert [db.map(KEY)[b"hits"] for db in stores] == [b"1010"] * 3
 
 
 @pytest.mark.parametrize("hides_more", [False, True])
-def test_an_earlier_total_survives_a_state_that_shows_it_for_the_sake_of_its_own(hides_more):
+def test_a_renewed_total_survives_a_state_that_has_hidden_a_later_one(hides_more):
     a, b = sharing(2, keys=())
     a.map(KEY).increment(b"hits", 1)
     a.expire(KEY, 4)
@@ -208,7 +208,7 @@ def test_an_earlier_total_survives_a_state_that_shows_it_for_the_sake_of_its_own
     assert a.key_state(STATE) == b.key_state(STATE)
     for _ in range(2):
         collect_garbage(a, b)
-    assert [dict(db.map(KEY)) for db in (a, b)] == [{b"hits": b"100"}] * 2
+    assert [dict(db.map(KEY)) for db in (a, b)] == [{b"hits": b"101"}] * 2
 
 
 def test_a_ttl_applies_to_a_late_write_that_has_no_run():

@@ -31,7 +31,6 @@ EVERY_TYPE = test_expiry.TYPES | {
     "longest name": (lambda db, n: db.set(KEY).add(b"%065536d" % n), members),
     "bounded counter": (lambda db, n: db.bounded_counter(KEY).increment(n), lambda db: db.bounded_counter(KEY).value),
 }
-del EVERY_TYPE["counter"]  # only a store's last two totals count
 KEYS = [b"%d" % number for number in range(60)]
 HIDDEN_ELEMENT = bytes((8, 18))  # the tag and the kind of such a part of a state
 WINDOWS, LONG = 14, 100_000
