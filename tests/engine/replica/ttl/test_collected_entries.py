@@ -361,3 +361,32 @@ def diverged_totals(seed):
 def test_totals_converge_although_the_stores_hide_different_ones():
     for seed in (115, 300, 449, 667, 926, 1013, *seed_range(sized(0, 400))):
         assert diverged_totals(seed) == [], seed
+
+
+@pytest.mark.parametrize("has_counted", [False, True])
+@pytest.mark.parametrize("is_collected", [False, True])
+def test_a_renewal_holds_after_another_store_has_united_its_lifetime(deliver, has_counted, is_collected):
+    deaf, other = stores = sharing(2, keys=())
+
+    def write(db, name):
+        access.increment(db, KEY, len(name)) if has_counted else db.map(KEY).update({name: b""})
+
+    write(deaf, b"old")
+    deaf.expire(KEY, 10)
+    compact_only(other, *stores) if is_collected else exchange(*stores)
+    write(other, b"other")
+    other.expire(KEY, 30)
+    at(20, *stores)
+    write(deaf, b"the second login")
+    deaf.expire(KEY, 30)
+    deaf.report()
+    send_changes(deaf, other)
+    other.collect([db.store_id for db in stores])
+    other.expire(KEY, 30)
+    deaf.expire(KEY, 1000)
+    at(100, *stores)
+    deliver(other, deaf)
+    exchange(*stores)
+    for db in stores:
+        hide_ended_lifetimes(db)
+        assert int(db[KEY]) >= 16 if has_counted else b"the second login" in db.map(KEY)
