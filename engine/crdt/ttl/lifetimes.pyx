@@ -168,7 +168,6 @@ cdef void resolve_deadlines(Head* head) noexcept nogil:
     cdef size_t i, count = head.record.count
     cdef End end, longest = End(-1, rest, 0)
     cdef Dot newest = _newest(head, True)
-    cdef bint is_united = False
     _reset_derived(head)
     if head.has_expiry and register_deadline(head):
         entries[count].role, entries[count].until = ROLE_TTL, head.deadline
@@ -193,13 +192,8 @@ cdef void resolve_deadlines(Head* head) noexcept nogil:
     for i in range(count + 1 if longest.deadline < 0 else 0):
         if entries[i].role <= ROLE_EVICTION and not 0 < rest.life.timestamp <= entries[i].life.timestamp:
             rest.life = entries[i].life
-    # A name without an origin has united lifetimes and removed their runs, so a TTL of any of them applies.
-    for i in range(count):
-        if entries[i].role <= ROLE_EVICTION and entries[i].life.origin == 0 and rest.life.timestamp:
-            if entries[i].life.timestamp + (rest.life.origin != 0) > rest.life.timestamp:
-                rest.life, is_united = entries[i].life, True
     # A TTL may have been given to late writes without a run.
-    if longest.deadline < 0 or is_united or timestamp_at(longest.deadline) < longest.late:
+    if longest.deadline < 0 or timestamp_at(longest.deadline) < longest.late:
         end = _end_of(head, rest, max(_end_of(head, rest, 0).late, 1) - 1)
         longest = end if end.deadline > longest.deadline else longest
     # Only the newest write shows whether one without a run of its own is late.

@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport (
     head_is_fold, head_kind, register_deadline, rows_find,
 )
 from everwrite.crdt.ttl.entries cimport (
-    ADOPTED_SLOT, ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, has_ttl_entry_of,
+    ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, RESTORED_SLOT, has_ttl_entry_of,
 )
 from everwrite.crdt.ttl.lifetimes cimport (
     cut_of_run, hide_string, is_same_life, is_same_store, is_ttl_of, newest_added, register_run, remaining_run,
@@ -27,7 +27,8 @@ from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.hidden_removals cimport put_cut_elements, put_hidden_removals, put_hidden_string
 from everwrite.keys.ttl.record_edits cimport (
-    RecordEdit, add_entry, begin_edit, drop_unused_entries, end_edit, has_unstable_drop, is_stable_dot, replace_all,
+    RecordEdit, add_barrier, add_entry, begin_edit, drop_unused_entries, end_edit, has_unstable_barrier, is_stable_dot,
+    replace_all,
 )
 from everwrite.keys.ttl.sealed_runs cimport adopt_runs, put_ended_runs, seal_runs
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, reader_of, slice_equal
@@ -178,7 +179,7 @@ cdef bint _is_settled(Keyspace keys) noexcept nogil:
     for i in range(head.record.count + DERIVED_ENTRIES):
         if head.record.entries[i].role >= ROLE_RUN and not is_stable_dot(keys, head.record.entries[i].life):
             return False
-    return not (head.lifetime.has_ended_run or head_hides_writes(head) or has_unstable_drop(keys))
+    return not (head.lifetime.has_ended_run or head_hides_writes(head) or has_unstable_barrier(keys))
 
 
 cdef bint _has_unstable_updates(Keyspace keys, uint64_t late) noexcept nogil:
@@ -194,19 +195,25 @@ cdef bint _has_unstable_updates(Keyspace keys, uint64_t late) noexcept nogil:
 
 cdef void _claim(Keyspace keys, RecordEdit* edit, Dot life, uint64_t end, int64_t deadline) noexcept nogil:
     """Assign the writes without a run before `end` to a lifetime, or they would join a newer one."""
-    cdef uint64_t since = 0
+    cdef uint64_t since = 0, kept = 0
     cdef TtlEntry* claim
+    cdef TtlEntry* copy
     cdef size_t i
     # Another replica may have collected an earlier claim, unless that has never been live.
     for i in range(keys.head.record.count):
         claim = &keys.head.record.entries[i]
         if claim.role == ROLE_CLAIM and timestamp_at(claim.deadline) <= claim.dot.timestamp and not claim.is_replaced:
-            since = max(since, claim.upto + 1)
-    for i in range(keys.head.record.count if deadline > edit.now_ms else 0):
+            since = kept = max(since, claim.upto + 1)
+    for i in range(keys.head.record.count):
         claim = &keys.head.record.entries[i]
-        if claim.role == ROLE_CLAIM and claim.dot.origin == edit.dot.origin and claim.since >= since:
-            if claim.slot < ADOPTED_SLOT:
-                claim.is_replaced |= is_same_life(claim.life, life) and claim.deadline > edit.now_ms
+        if claim.role != ROLE_CLAIM or claim.slot >= RESTORED_SLOT or claim.is_replaced or claim.upto < kept:
+            continue
+        if deadline <= edit.now_ms:
+            # So it is written again: a renewal of `life` alone must not reach its writes.
+            copy = add_entry(keys, edit, ROLE_CLAIM, claim.life, claim.deadline)
+            copy.since, copy.upto, claim.is_replaced, since = claim.since, claim.upto, True, max(since, claim.upto + 1)
+        elif claim.dot.origin == edit.dot.origin and claim.since >= since:
+            claim.is_replaced = is_same_life(claim.life, life) and claim.deadline > edit.now_ms
     if since < end:
         claim = add_entry(keys, edit, ROLE_CLAIM, life, deadline)
         claim.since, claim.upto = since, min(end - 1, edit.dot.timestamp)
@@ -239,6 +246,22 @@ cdef void _renew(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t un
     add_entry(keys, edit, role, life, until).since = since
 
 
+cdef bint _ends_together(const Head* head, const RecordEdit* edit) noexcept nogil:
+    """Whether one command has given all live lifetimes their TTL, if there are several and any has one."""
+    cdef const TtlEntry* run
+    cdef bint has_several = False, has_all = True, is_given
+    cdef size_t i, j
+    for i in range(head.record.count + DERIVED_ENTRIES if head.lifetime.late or head.lifetime.next_end else 0):
+        run, is_given = &head.record.entries[i], False
+        if run.role >= ROLE_RUN and run.has_content and run.life.timestamp and _is_live(head, edit, run.deadline):
+            for j in range(head.record.count + 1):
+                if dot_compare(head.record.entries[j].dot, head.lifetime.dot) == 0:
+                    is_given |= is_ttl_of(&head.record.entries[j], run.life)
+            has_several |= not is_same_life(run.life, remaining_run(head).life)
+            has_all &= is_given
+    return has_all or not has_several
+
+
 cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role) noexcept nogil:
     """Give all live lifetimes a deadline; 0: none."""
     cdef const Head* head = &keys.head
@@ -251,7 +274,9 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
             add_entry(keys, edit, role, Dot(0, edit.dot.timestamp), until)
         return
     cdef Dot life = _current_life(head, edit)
-    cdef bint is_settled = not head.lifetime.first_ended and _is_settled(keys)
+    # A store that takes one lifetime for ended renews only the others, so they unite only once all know of this TTL.
+    cdef bint is_tied = _ends_together(head, edit)
+    cdef bint is_settled = is_tied and not head.lifetime.first_ended and _is_settled(keys)
     # Another store's horizon may be ahead.
     for i in range(head.record.count + DERIVED_ENTRIES if is_settled else 0):
         if head.record.entries[i].role >= ROLE_RUN:
@@ -275,6 +300,8 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
         _renew(keys, edit, role, head.dot, until)
     if claims and deadline and has_other_writers(keys, keys.loaded_key()):
         _claim(keys, edit, life, edit.dot.timestamp, deadline)
+    if not is_tied:
+        add_barrier(keys, edit)
 
 
 cdef void _end_runs(Keyspace keys, RecordEdit* edit, bint keeps_ended) noexcept nogil:
@@ -498,7 +525,7 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
         edit.forgets_upto, edit.summarizes_all = upto_ms, not (has_live_run or _has_set_value(head))
         adopt_runs(keys, &edit)
         if has_other_writers(keys, keys.loaded_key()) and (keys.delta.size > empty or keys.theirs.record.count):
-            add_entry(keys, &edit, ROLE_TICK, edit.dot, 0).since = edit.dot.timestamp
+            add_barrier(keys, &edit)
         drop_unused_entries(keys, &edit)
     status = end_edit(keys, &edit, keys.delta.size > empty)
     return status if status or keys.delta.size == empty else delta_end(keys) or 1

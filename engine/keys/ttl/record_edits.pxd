@@ -22,6 +22,7 @@ cdef struct RecordEdit:
     bint ends_register
     bint names_others       # it may name the unstable entries of other origins, and so wait for them
     bint summarizes_all     # it leaves no unused TTL
+    bint has_barrier
     int64_t forgets_upto    # no concurrent write can need the TTLs up to this time
     int status
 
@@ -33,8 +34,9 @@ cdef inline bint is_stable_dot(Keyspace keys, Dot dot) noexcept nogil:
 cdef int begin_edit(Keyspace keys, RecordEdit* edit, Dot dot) noexcept nogil
 cdef TtlEntry* add_entry(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t until) noexcept nogil
 cdef void replace_all(Keyspace keys, int roles) noexcept nogil
-# Whether a member may still hide writes that this store has removed. Until none does, changes name each entry and
-# lifetime that they mean: one that overtook the removal would otherwise reveal those writes.
-cdef bint has_unstable_drop(Keyspace keys) noexcept nogil
+# A *barrier* is a tick that marks a removal of hidden writes, or a TTL that has joined lifetimes with different ends.
+# Until all members have it, changes name each entry and lifetime that they mean, and no lifetimes are united.
+cdef void add_barrier(Keyspace keys, RecordEdit* edit) noexcept nogil
+cdef bint has_unstable_barrier(Keyspace keys) noexcept nogil
 cdef void drop_unused_entries(Keyspace keys, RecordEdit* edit) noexcept nogil
 cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept nogil

@@ -52,14 +52,19 @@ cdef void replace_all(Keyspace keys, int roles) noexcept nogil:
         keys.head.record.entries[i].is_replaced |= roles >> keys.head.record.entries[i].role & 1
 
 
-cdef inline bint _is_drop(const TtlEntry* entry) noexcept nogil:
+cdef void add_barrier(Keyspace keys, RecordEdit* edit) noexcept nogil:
+    add_entry(keys, edit, ROLE_TICK, edit.dot, 0).since = edit.dot.timestamp
+    edit.has_barrier = True
+
+
+cdef inline bint _is_barrier(const TtlEntry* entry) noexcept nogil:
     return entry.role == ROLE_TICK and entry.since != 0
 
 
-cdef bint has_unstable_drop(Keyspace keys) noexcept nogil:
+cdef bint has_unstable_barrier(Keyspace keys) noexcept nogil:
     cdef size_t i
     for i in range(keys.head.record.count):
-        if _is_drop(&keys.head.record.entries[i]) and not is_stable_dot(keys, keys.head.record.entries[i].dot):
+        if _is_barrier(&keys.head.record.entries[i]) and not is_stable_dot(keys, keys.head.record.entries[i].dot):
             return True
     return False
 
@@ -179,7 +184,7 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
     cdef Head* head = &keys.head
     cdef LifetimeRecord held = head.record
     cdef int own = 0, kept = 0, action, actions = edit.actions
-    cdef bint names_all = has_unstable_drop(keys) and not actions & DROPS_HIDDEN
+    cdef bint names_all = has_unstable_barrier(keys) and not actions & DROPS_HIDDEN
     cdef uint64_t stable = 0 if actions & MAY_COALESCE or names_all else edit.stable
     cdef bint replaces = False
     cdef TtlEntry* entry
@@ -188,7 +193,8 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
     for i in range(held.count):
         entry = &held.entries[i]
         entry.is_replaced &= edit.names_others or entry.dot.origin == edit.dot.origin or is_stable_dot(keys, entry.dot)
-        entry.is_replaced &= not (names_all and _is_drop(entry))
+        if names_all and _is_barrier(entry):
+            entry.is_replaced = edit.has_barrier and entry.dot.origin == edit.dot.origin
         replaces |= entry.is_replaced
         if not entry.is_replaced:
             stable = min(stable, entry.dot.timestamp - 1)
