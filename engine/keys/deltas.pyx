@@ -17,7 +17,6 @@ from everwrite.crdt.state cimport (
     DECIMAL_ROW, IF_SET, TTL_EVICTED, Head, Kind, Row, TtlWrite, element_has_increments, head_context, head_count,
     head_deadline, head_live_kinds, head_string_live, head_ttl_dot, row_live, rows_find, total_count,
 )
-from everwrite.crdt.ttl.lifetimes cimport ends_before_key
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.changes.coalescing cimport coalesce_delta
@@ -31,7 +30,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.preloading cimport preload_merge
 from everwrite.keys.ttl.hidden_removals cimport TOTALS_MAX, put_surplus_total
-from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content, put_lifetime
+from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content, leaves_lifetime, put_lifetime
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.siblings cimport shows_siblings
 from everwrite.util.coding cimport (
@@ -413,9 +412,10 @@ cdef int begins_anew(Keyspace keys, const Row* row, const Row* end) noexcept nog
     cdef const Head* head = &keys.head
     cdef size_t count = total_count(row, end) if row != NULL and (row.counter or row.floor) else 0
     if count and row_live(row) and not keys.absent:
-        # The increment joins the longest lifetime, and must not take the earlier ones there.
-        count = count if head.lifetime.next_end else TOTALS_MAX
-        return SPARING_RESTART * (count < TOTALS_MAX and ends_before_key(head, Dot(row.origin, row.counter)))
+        # Each lifetime has its own total.
+        return SPARING_RESTART * (
+            head.has_record and count < TOTALS_MAX and leaves_lifetime(head, Dot(row.origin, row.counter))
+        )
     # A total of this origin may be hidden.
     if head.lifetime.first_ended or hides_expired_content(keys) or (count > 1 and not keys.absent):
         return SPARING_RESTART

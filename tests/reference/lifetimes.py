@@ -325,8 +325,8 @@ class Replica:
         self._add(view, update)
         own = [each for each in view.writes if each.action == "count" and each.region == self.region]
         last = max(own, key=_time, default=None)
-        run = last and view.run_of(last)
-        continues = last in view.shown and (run is view.rest or view.deadline_of(run) >= view.deadline)
+        life = next((each.life for each in update.adds if isinstance(each, Run) and not each.is_claim), view.rest.life)
+        continues = last in view.shown and view.run_of(last).life in (life, None)
         update.total = last.total if continues else update.time
         totals = sorted({each.total for each in own})
         if not continues and len(totals) >= TOTALS_MAX:

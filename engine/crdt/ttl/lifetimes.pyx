@@ -57,7 +57,7 @@ cdef inline bint _precedes(const TtlEntry* run, const TtlEntry* other) noexcept 
     return run.since > other.since
 
 
-cdef TtlEntry* _run_of(const Head* head, Dot write) noexcept nogil:
+cdef TtlEntry* run_of(const Head* head, Dot write) noexcept nogil:
     cdef TtlEntry* found = NULL
     cdef uint64_t writer
     cdef TtlEntry* run
@@ -113,7 +113,7 @@ cdef End _end_of(const Head* head, const TtlEntry* run, uint64_t timestamp) noex
 
 
 cdef inline TtlEntry* _run_of_register(const Head* head) noexcept nogil:
-    return register_run(head) if register_run(head).role == ROLE_RUN else _run_of(head, head.dot)
+    return register_run(head) if register_run(head).role == ROLE_RUN else run_of(head, head.dot)
 
 
 cdef inline inlined_int _find_content(Head* head) noexcept nogil:
@@ -128,9 +128,9 @@ cdef inline inlined_int _find_content(Head* head) noexcept nogil:
         run.has_content = has_elements and run.role >= ROLE_RUN
     for i in range(head.size):
         if head.rows[i].counter > head.rows[i].floor:
-            _run_of(head, Dot(head.rows[i].origin, head.rows[i].counter)).has_content = has_any = True
+            run_of(head, Dot(head.rows[i].origin, head.rows[i].counter)).has_content = has_any = True
     if has_value(head):
-        run = _run_of(head, head.dot)
+        run = run_of(head, head.dot)
         # A SET begins a lifetime without an entry. A write that keeps the TTL has a run.
         if not head_is_fold(head) and (run.role == ROLE_CLAIM or run == remaining_run(head)):
             run = register_run(head)
@@ -197,7 +197,7 @@ cdef void resolve_deadlines(Head* head) noexcept nogil:
         end = _end_of(head, rest, max(_end_of(head, rest, 0).late, 1) - 1)
         longest = end if end.deadline > longest.deadline else longest
     # Only the newest write shows whether one without a run of its own is late.
-    run = _run_of(head, newest) if newest.timestamp >= longest.late > 0 and longest.by.role < ROLE_RUN else NULL
+    run = run_of(head, newest) if newest.timestamp >= longest.late > 0 and longest.by.role < ROLE_RUN else NULL
     if run != NULL and (run == rest or run.role == ROLE_OPEN_RUN):
         end = _end_of(head, run, newest.timestamp)
         if end.deadline > longest.deadline:
@@ -301,7 +301,7 @@ cdef int64_t deadline_of_writes(const Head* head, uint64_t origin, bint is_own, 
 
 
 cdef bint is_hidden_write(const Head* head, Dot write) noexcept nogil:
-    return head.lifetime.first_ended != 0 and write.timestamp < _run_of(head, write).cut
+    return head.lifetime.first_ended != 0 and write.timestamp < run_of(head, write).cut
 
 
 cdef uint64_t next_boundary(const Head* head, uint64_t timestamp) noexcept nogil:
@@ -319,10 +319,6 @@ cdef uint64_t next_boundary(const Head* head, uint64_t timestamp) noexcept nogil
 
 cdef bint is_hidden_total(const Head* head, const Row* row) noexcept nogil:
     return row.floor < row.counter and is_hidden_write(head, Dot(row.origin, row.counter))
-
-
-cdef bint ends_before_key(const Head* head, Dot write) noexcept nogil:
-    return _run_of(head, write).deadline < head.lifetime.ends
 
 
 cdef void hide_string(Head* head) noexcept nogil:
@@ -346,7 +342,7 @@ cdef Dot lost_late_write(const Head* head) noexcept nogil:
     cdef const Lifetime* life = &head.lifetime
     cdef Dot newest = newest_added(head)
     cdef bint is_lost = life.deadline and not life.is_evicted and newest.timestamp >= life.late > 0
-    return newest if is_lost and _run_of(head, newest).until == 0 else Dot(0, 0)
+    return newest if is_lost and run_of(head, newest).until == 0 else Dot(0, 0)
 
 
 cdef bint _is_collectable(const Head* head, const TtlEntry* entry) noexcept nogil:

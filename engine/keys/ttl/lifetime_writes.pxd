@@ -9,6 +9,8 @@ Thread safety: needs the lock.
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.change cimport Change
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.state cimport Head
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
@@ -20,6 +22,8 @@ cdef bint may_share_lifetimes(Keyspace keys, Slice key) noexcept nogil     # it 
 cdef bint takes_new_basis(Keyspace keys) noexcept nogil
 # Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil
+# Whether the origin's next write belongs to another lifetime than this one. The head has a record.
+cdef bint leaves_lifetime(const Head* head, Dot write) noexcept nogil
 # Appended to the finished `keys.delta`, which is parsed as `change`, if it needs one.
 cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil
 

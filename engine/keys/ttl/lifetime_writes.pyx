@@ -19,7 +19,7 @@ from everwrite.crdt.ttl.entries cimport (
     ALL_ROLES, DERIVED_ENTRIES, DROPS_HIDDEN, MAY_COALESCE, RESTORED_SLOT, has_ttl_entry_of,
 )
 from everwrite.crdt.ttl.lifetimes cimport (
-    cut_of_run, hide_string, is_same_life, is_same_store, is_ttl_of, newest_added, register_run, remaining_run,
+    cut_of_run, hide_string, is_same_life, is_same_store, is_ttl_of, newest_added, register_run, remaining_run, run_of,
     timestamp_at,
 )
 from everwrite.keys.conflicts cimport kinds_alive
@@ -358,20 +358,29 @@ cdef bint _needs_no_run(Keyspace keys) noexcept nogil:
     return not (head_deadline(head) or head.lifetime.next_end) and _is_settled(keys)
 
 
+cdef const TtlEntry* _continued_run(const Head* head, uint64_t origin) noexcept nogil:
+    """The origin's latest run, unless another lasts longer."""
+    cdef const TtlEntry* own = NULL
+    cdef size_t i
+    for i in range(head.record.count):
+        if head.record.entries[i].role == ROLE_RUN and head.record.entries[i].dot.origin == origin:
+            own = &head.record.entries[i]
+    return NULL if own == NULL or own.is_replaced or not own.has_content or own.deadline < head.lifetime.ends else own
+
+
+cdef bint leaves_lifetime(const Head* head, Dot write) noexcept nogil:
+    cdef const TtlEntry* own = _continued_run(head, write.origin)
+    cdef Dot life = run_of(head, write).life
+    return life.timestamp and not is_same_life(life, remaining_run(head).life if own == NULL else own.life)
+
+
 cdef void _plan_run(Keyspace keys, RecordEdit* edit, const Change* change, const Intent* intent) noexcept nogil:
     """The write joins the longest lifetime."""
     cdef const Head* head = &keys.head
-    cdef const TtlEntry* own = NULL
-    cdef TtlEntry* run
-    cdef size_t i
-    for i in range(head.record.count):
-        run = &head.record.entries[i]
-        own = run if run.role == ROLE_RUN and run.dot.origin == edit.dot.origin else own
-    if own != NULL and (own.is_replaced or not own.has_content or own.deadline < head.lifetime.ends):
-        own = NULL
+    cdef const TtlEntry* own = _continued_run(head, edit.dot.origin)
     cdef Dot life = _current_life(head, edit) if own == NULL else own.life
     cdef int64_t saw = head_deadline(head) or (INT64_MAX if head.lifetime.late or is_stable_dot(keys, life) else 0)
-    run = add_entry(keys, edit, ROLE_RUN, life, saw)
+    cdef TtlEntry* run = add_entry(keys, edit, ROLE_RUN, life, saw)
     run.since = edit.dot.timestamp if own == NULL else own.since
     if saw == 0:
         run.upto = edit.dot.timestamp if intent.writes or intent.folds else 0 if own == NULL else own.upto
