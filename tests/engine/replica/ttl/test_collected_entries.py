@@ -365,7 +365,7 @@ def test_totals_converge_although_the_stores_hide_different_ones():
 
 @pytest.mark.parametrize("has_counted", [False, True])
 @pytest.mark.parametrize("is_collected", [False, True])
-def test_a_renewal_holds_after_another_store_has_united_its_lifetime(deliver, has_counted, is_collected):
+def test_a_renewal_holds_although_another_store_renews_both_lifetimes(deliver, has_counted, is_collected):
     deaf, other = stores = sharing(2, keys=())
 
     def write(db, name):
@@ -389,4 +389,41 @@ def test_a_renewal_holds_after_another_store_has_united_its_lifetime(deliver, ha
     exchange(*stores)
     for db in stores:
         hide_ended_lifetimes(db)
-        assert int(db[KEY]) >= 16 if has_counted else b"the second login" in db.map(KEY)
+        assert db[KEY] == b"16" if has_counted else set(db.map(KEY)) == {b"the second login"}
+
+
+@pytest.mark.parametrize("renews_both", [False, True])
+def test_collected_writes_do_not_return_with_a_later_lifetime(deliver, renews_both):
+    deaf, other = stores = sharing(2, keys=())
+    deaf.set(KEY).add(b"first")
+    deaf.expire(KEY, 10)
+    compact_only(other, *stores)
+    other.expire(KEY, 30)
+    at(20, *stores)
+    deaf.set(KEY).add(b"second")
+    deaf.expire(KEY, 20)
+    send_changes(deaf, other)
+    if renews_both:
+        other.expire(KEY, 20)
+    deaf.expire(KEY, 1000)
+    at(50, *stores)
+    other.set(KEY).add(b"third")
+    deliver(deaf, other)
+    exchange(*stores)
+    assert [set(db.set(KEY)) for db in stores] == [{b"second", b"third"}] * 2
+
+
+def test_a_store_that_keeps_joining_lifetimes_keeps_one_barrier():
+    creator, renewer, _ = stores = sharing(3, keys=())
+    sizes = []
+    for number in range(30):
+        at(number, *stores)
+        creator.set(KEY).add(b"created")
+        creator.expire(KEY, 1000 + 2 * number)
+        renewer.set(KEY).add(b"renewed")
+        if number == 0:
+            renewer.expire(KEY, 100)
+        send_changes(creator, renewer)
+        renewer.expire(KEY, 100)
+        sizes.append(len(renewer.key_state(STATE)))
+    assert sizes[-1] < sizes[5] + 16

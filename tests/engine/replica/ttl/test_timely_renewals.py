@@ -34,7 +34,8 @@ def broken_promises(seed):
         hide_ended_lifetimes(db)
         for key, (_, read) in KEYS.items():
             promises = [renewed.get((key, each), (0, 0)) for each in renewers]
-            if lost := [bits for deadline, bits in promises if deadline > now and bits & ~read(db, key) & ~deleted[key]]:
+            missing = ~read(db, key) & ~deleted[key]
+            if lost := [bits for deadline, bits in promises if deadline > now and bits & missing]:
                 broken.setdefault(key, f"{read(db, key):b} lacks a bit of {lost[0]:b} at {now}")
             if returned := ended[key] & read(db, key):
                 broken.setdefault(key, f"{returned:b} has returned at {now}")
