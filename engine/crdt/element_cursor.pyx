@@ -4,7 +4,7 @@ from libc.stdint cimport uint8_t
 
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.packs cimport pack_decode, pack_find
-from everwrite.crdt.scores cimport SCORE_SIZE, element_score, sortable, store_sortable
+from everwrite.crdt.scores cimport SCORE_SIZE, element_score, sortable
 from everwrite.crdt.state cimport (
     PACK_HEADER, SPACE_ORDER, Element, Head, collection_key, element_clear, element_decode, element_free, element_init,
     element_key, element_live,
@@ -12,7 +12,7 @@ from everwrite.crdt.state cimport (
 from everwrite.storage.lsm cimport Lsm, Pin, pin_release
 from everwrite.storage.sorted_run cimport RunRecord, run_find, run_read, run_replace
 from everwrite.storage.walk cimport Walk, walk_use_map, walk_use_run
-from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, buffer_slice, empty_slice, put_bytes
+from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, buffer_slice, empty_slice, put_bytes, store_u64_big
 from everwrite.util.status cimport Status, fault_corrupt
 
 
@@ -51,7 +51,7 @@ cdef int _add_to_order(Buffer* run, double score, Slice member, Buffer* place) n
     cdef uint8_t order[SCORE_SIZE]
     cdef RunRecord gap
     cdef size_t before = 0
-    store_sortable(order, sortable(score))
+    store_u64_big(order, sortable(score))
     place.size = 0
     if put_bytes(place, order, SCORE_SIZE) or put_bytes(place, member.data, member.size):
         return Status.ERR_MEMORY

@@ -17,12 +17,10 @@ from everwrite.util.status cimport Status
 
 
 cdef bint seen_covers(const Seen* seen, Dot dot) noexcept nogil:
-    cdef const Row* row
     cdef Dot other
     cdef size_t i
     if seen.rows != NULL:
-        row = rows_find(seen.rows, seen.row_count, dot.origin)
-        return row != NULL and row.context >= dot.timestamp
+        return _covers(seen.rows, seen.row_count, dot)
     if dot.origin == seen.own.origin and dot.timestamp == seen.own.timestamp:
         return True
     for i in range(seen.dot_count):
@@ -133,6 +131,11 @@ cdef uint64_t _context_of(const Row* rows, size_t size, uint64_t origin) noexcep
     return 0 if row == NULL else row.context
 
 
+cdef inline bint _covers(const Row* rows, size_t size, Dot dot) noexcept nogil:
+    cdef const Row* row = rows_find(rows, size, dot.origin)
+    return row != NULL and row.context >= dot.timestamp
+
+
 cdef int _join_element_rows(
     Element* mine, const Row* context, size_t context_size, const Element* theirs, const Seen* seen
 ) noexcept nogil:
@@ -146,11 +149,9 @@ cdef int _join_element_rows(
         return join_rows(&mine.rows, &mine.row_count, &mine.row_capacity, theirs.rows, theirs.row_count)
     for i in range(mine.row_count):
         row = &mine.rows[i]
-        if row.counter and rows_find(theirs.rows, theirs.row_count, row.origin) == NULL and row.counter <= _context_of(
-            seen.rows, seen.row_count, row.origin
-        ):
-            row.counter = row.total = row.fraction = 0
-            outcome = Outcome.CHANGED
+        if row.counter and rows_find(theirs.rows, theirs.row_count, row.origin) == NULL:
+            _forget_removed(row, NULL, 0, _context_of(seen.rows, seen.row_count, row.origin))
+            outcome |= Outcome.CHANGED * (row.counter == 0)
     for i in range(theirs.row_count):
         origin = theirs.rows[i].origin
         if i and theirs.rows[i - 1].origin == origin:
@@ -252,11 +253,9 @@ cdef Replacement join_replacement(Head* mine, Replacement theirs) noexcept nogil
 
 cdef int _join_registers(Head* mine, const Head* theirs) noexcept nogil:
     """A write that one side has seen and no longer has is over, even if what came after it has been collected there."""
-    cdef Dot none
+    cdef Dot none = Dot(0, 0)
     cdef bint seen_here = theirs.has_register and _covers(mine.rows, mine.size, theirs.dot)
     cdef bint seen_there = mine.has_register and _covers(theirs.rows, theirs.size, mine.dot)
-    none.origin = 0
-    none.timestamp = 0
     if mine.has_register and theirs.has_register and dot_compare(mine.dot, theirs.dot) == 0:
         return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none, theirs.rank, theirs.yields)
     if seen_there and (seen_here or not theirs.has_register):
@@ -315,11 +314,6 @@ cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
             outcome |= Outcome.CHANGED
     status = join_rows(&mine.rows, &mine.size, &mine.capacity, theirs.rows, theirs.size)
     return status if status < 0 else outcome | status
-
-
-cdef bint _covers(const Row* rows, size_t size, Dot dot) noexcept nogil:
-    cdef const Row* row = rows_find(rows, size, dot.origin)
-    return row != NULL and row.context >= dot.timestamp
 
 
 cdef bint has_dot(const Element* element, Dot dot) noexcept nogil:

@@ -2,7 +2,9 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
-from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_u8, slice_compare, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Slice, load_u64_big, put_bytes, put_u8, slice_compare, slice_of, store_u64_big,
+)
 from everwrite.util.status cimport Status
 
 from bisect import bisect
@@ -34,20 +36,6 @@ _RENUMBERED_LEFT_MARK = b"\x40" + b"\xff" * GROUP_SIZE + b"\xfb"
 
 
 # ---- the bytes ----
-
-cdef inline void _store_big(uint8_t* at, uint64_t value) noexcept nogil:
-    cdef int i
-    for i in range(8):
-        at[i] = <uint8_t>(value >> (56 - 8 * i))
-
-
-cdef inline uint64_t _load_big(const uint8_t* at) noexcept nogil:
-    cdef uint64_t value = 0
-    cdef int i
-    for i in range(8):
-        value = (value << 8) | at[i]
-    return value
-
 
 cdef size_t _store_number(uint8_t* at, uint64_t value, uint8_t flip) noexcept nogil:
     """A length and big-endian bytes: such numbers sort as they count, and with `flip` 0xff the other way."""
@@ -88,10 +76,10 @@ cdef int segment_next(Slice name, size_t at, Segment* segment) noexcept nogil:
     segment.on_left = name.data[at] == Side.LEFT
     flip = 0xFF if segment.on_left else 0
     segment.start = at
-    segment.opened = _load_big(name.data + at + 1)
+    segment.opened = load_u64_big(name.data + at + 1)
     if segment.on_left:
         segment.opened = ~segment.opened
-    segment.origin = _load_big(name.data + at + 9)
+    segment.origin = load_u64_big(name.data + at + 9)
     segment.item = at + GROUP_SIZE
     segment.end = segment.item
     if (
@@ -141,8 +129,8 @@ cdef void _open_group(Place* place, Slice path, bint on_left, const Gap* gap) no
     place.since = 0
     place.group_size = GROUP_SIZE
     place.group[0] = Side.LEFT if on_left else Side.RIGHT
-    _store_big(&place.group[1], ~gap.timestamp if on_left else gap.timestamp)
-    _store_big(&place.group[9], gap.origin)
+    store_u64_big(&place.group[1], ~gap.timestamp if on_left else gap.timestamp)
+    store_u64_big(&place.group[9], gap.origin)
 
 
 cdef inline bint _head_before(const uint8_t* head, size_t size, Slice name, size_t at) noexcept nogil:
@@ -186,10 +174,10 @@ cdef bint _continue_run(const Gap* gap, const Segment* own, Slice name, Place* p
 cdef void _end_with_slot(Place* place, uint64_t slot, const Gap* gap) noexcept nogil:
     """Complete a place that ends before the 8 bytes of a slot. The group below it makes the names unique."""
     cdef uint8_t* at = &place.group[place.group_size]
-    _store_big(at, slot)
+    store_u64_big(at, slot)
     at[8] = Side.RIGHT
-    _store_big(at + 9, gap.timestamp)
-    _store_big(at + 17, gap.origin)
+    store_u64_big(at + 9, gap.timestamp)
+    store_u64_big(at + 17, gap.origin)
     place.group_size += 8 + GROUP_SIZE
     place.on_left, place.since = False, 0
 
@@ -233,9 +221,9 @@ cdef bint _in_own_range(const Gap* gap, bint forward, Place* place) noexcept nog
         at = segment.end - 8
         low, high = <uint64_t>0x01 << 48, <uint64_t>0xFF << 48
         if forward or at <= gap.common:
-            low = max(low, _load_big(gap.left.data + at) >> 8)
+            low = max(low, load_u64_big(gap.left.data + at) >> 8)
         if not forward or at <= gap.common:
-            high = min(high, _load_big(gap.right.data + at) >> 8)
+            high = min(high, load_u64_big(gap.right.data + at) >> 8)
         if low + 1 < high:
             place.path, place.group_size = slice_of(name.data, at), 0
             _end_with_slot(place, _choose_slot(low, high, name.data[at + 7], forward), gap)

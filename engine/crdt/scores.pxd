@@ -90,17 +90,3 @@ cdef inline uint64_t sortable(double score) noexcept nogil:
 
 cdef inline double of_sortable(uint64_t order) noexcept nogil:
     return score_of_bits(order & ~(<uint64_t>1 << 63) if order >> 63 else ~order)
-
-
-cdef inline void store_sortable(uint8_t* at, uint64_t order) noexcept nogil:
-    cdef int i
-    for i in range(8):
-        at[i] = <uint8_t>(order >> (56 - 8 * i))
-
-
-cdef inline uint64_t load_sortable(const uint8_t* at) noexcept nogil:
-    cdef uint64_t order = 0
-    cdef int i
-    for i in range(8):
-        order = (order << 8) | at[i]
-    return order

@@ -27,6 +27,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.entries cimport DROPS_HIDDEN
+from everwrite.crdt.ttl.lifetimes cimport newest_added
 from everwrite.crdt.ttl.lifetimes cimport is_same_store, newest_added
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
@@ -516,15 +517,8 @@ cdef uint64_t _newest_ahead(const Head* head, const Vector* position) noexcept:
 
 
 cdef Dot _newest_dot(const Head* head) noexcept:
-    cdef Dot newest = head.dot if head.has_register else Dot(0, 0)
-    cdef size_t i
-    for i in range(head.size):
-        if head.rows[i].counter > newest.timestamp:
-            newest = Dot(head.rows[i].origin, head.rows[i].counter)
-    for i in range(<size_t>head.collection_count):
-        if dot_compare(head.collections[i].newest, newest) > 0:
-            newest = head.collections[i].newest
-    return newest
+    cdef Dot newest = newest_added(head)
+    return head.dot if head.has_register and dot_compare(head.dot, newest) >= 0 else newest
 
 
 cdef bint _has_update(const Element* element, Dot dot) noexcept:

@@ -4,11 +4,9 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, Kind, Row, element_live, head_count, rows_find, show_element
+from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, Kind, element_live, head_count, show_element
 from everwrite.crdt.ttl.expired_fields cimport count_expired_fields
-from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_end, kept_fraction, next_total, put_element, put_removals, sum_checked,
-)
+from everwrite.keys.deltas cimport Total, delta_begin, delta_end, next_total, put_element, put_removals, sum_checked
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content
 from everwrite.types.hashes.field_ttls cimport (
@@ -127,24 +125,16 @@ cdef int op_map_set(Keyspace keys, Slice key, const Slice* pairs, size_t count, 
     return status if status < 0 else _put_elements(keys, Kind.KIND_MAP, pairs, count, True, added)
 
 
-cdef int _shown_element(Keyspace keys, Slice* value) noexcept nogil:
-    return show_element(&keys.element, keys.text, value)
-
-
 cdef int op_map_get(Keyspace keys, Slice key, Slice field, Slice* value) noexcept nogil:
     cdef int status = load_field(keys, key, field)
-    return status if status <= 0 else _shown_element(keys, value)
+    return status if status <= 0 else show_element(&keys.element, keys.text, value)
 
 
 cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount, int64_t* result) noexcept nogil:
-    cdef const Row* row
-    cdef int anew = 0
     cdef Slice shown
     cdef int64_t current = 0
-    cdef int64_t total
-    cdef uint64_t fraction = 0
-    cdef int kind = begin_fields(keys, key, &field, 1, 1, True)
-    cdef int status
+    cdef Total total
+    cdef int status, kind = begin_fields(keys, key, &field, 1, 1, True)
     if kind < 0:
         return kind
     if field.size > MAX_KEY:
@@ -152,12 +142,8 @@ cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount,
     status = keys.load_element(Kind.KIND_MAP, field)
     if status < 0:
         return status
-    if kind and status and _shown_element(keys, &shown) and not parse_integer(shown, &current):
+    if kind and status and show_element(&keys.element, keys.text, &shown) and not parse_integer(shown, &current):
         return fault_key(Status.ERR_NOT_INTEGER, key)
     status = sum_checked(current, amount, result)
-    if status == Status.OK:
-        row = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
-        anew = begins_anew(keys, row, keys.element.rows + keys.element.row_count)
-        fraction = kept_fraction(row, anew)
-        status = next_total(row, anew, amount, &total)
-    return fault_key(status, key) if status < 0 else increment_field(keys, field, total, anew, fraction)
+    status = status or next_total(keys, keys.element.rows, keys.element.row_count, amount, &total)
+    return fault_key(status, key) if status < 0 else increment_field(keys, field, total)

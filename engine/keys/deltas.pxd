@@ -34,22 +34,23 @@ cdef int reset_increments(Keyspace keys, Slice key) noexcept nogil
 cdef enum:
     SPARING_RESTART = 2
 
+cdef struct Total:
+    int64_t whole
+    uint64_t fraction
+    int anew
+
 # Whether this store's next increment restarts its total, which is `row`: 0, 1, or SPARING_RESTART to keep the earlier
 # ones. The change then has a floor of `zero` just below its own timestamp, so it does not matter who has the old total.
 cdef int begins_anew(Keyspace keys, const Row* row, const Row* end) noexcept nogil
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil  # the same, where there is no total of its own
 cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil
-cdef int put_string_total(Keyspace keys, int64_t total, int anew, uint64_t fraction) noexcept nogil   # a whole update
+cdef int put_string_total(Keyspace keys, Total total) noexcept nogil   # a whole update
 cdef int put_element_total(
     Keyspace keys, int kind, Slice name, int64_t total, int anew, int64_t zero, uint64_t fraction=*,
     const Dot* guard=*,     # an update that replicas must merge first
 ) noexcept nogil
 cdef int sum_checked(int64_t a, int64_t b, int64_t* result) noexcept nogil
-cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) noexcept nogil
-
-
-cdef inline uint64_t kept_fraction(const Row* row, bint anew) noexcept nogil:
-    """The fraction of the running total after an integer increment."""
-    return 0 if row == NULL or anew else row.fraction
+# This store's total after an integer increment. Fails if the live part of it would overflow.
+cdef int next_total(Keyspace keys, const Row* rows, size_t size, int64_t amount, Total* total) noexcept nogil
 # Whether the loaded key can be updated in place: anything but a string that is not a number.
 cdef bint takes_updates(Keyspace keys) noexcept nogil

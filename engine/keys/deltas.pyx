@@ -393,19 +393,13 @@ cdef int sum_checked(int64_t a, int64_t b, int64_t* result) noexcept nogil:
     return Status.OK
 
 
-cdef int64_t _wrapping_add(int64_t a, int64_t b) noexcept nogil:
-    return <int64_t>(<uint64_t>a + <uint64_t>b)
-
-
-cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) noexcept nogil:
-    """The origin's running total after `amount`; refuses when its own live part would overflow."""
-    cdef int64_t live
-    total[0] = amount
-    if row == NULL or anew:
+cdef int next_total(Keyspace keys, const Row* rows, size_t size, int64_t amount, Total* total) noexcept nogil:
+    cdef const Row* row = rows_find(rows, size, keys.own_origin)
+    total[0] = Total(amount, 0, begins_anew(keys, row, rows + size))
+    if row == NULL or total.anew:
         return Status.OK
-    total[0] = _wrapping_add(row.total, amount)
-    live = <int64_t>(<uint64_t>row.total - <uint64_t>row.floor_total)
-    return sum_checked(live, amount, &live)
+    total.whole, total.fraction = <int64_t>(<uint64_t>row.total + <uint64_t>amount), row.fraction
+    return sum_checked(<int64_t>(<uint64_t>row.total - <uint64_t>row.floor_total), amount, &amount)
 
 
 cdef int begins_anew(Keyspace keys, const Row* row, const Row* end) noexcept nogil:
@@ -440,14 +434,14 @@ cdef int _put_start_floor(Keyspace keys, int64_t zero, int anew) noexcept nogil:
     return put_floor_list(&keys.delta, &start, anew != 0, anew & SPARING_RESTART != 0)
 
 
-cdef int put_string_total(Keyspace keys, int64_t total, int anew, uint64_t fraction) noexcept nogil:
-    cdef int status = delta_begin_total(keys, anew) or put_removals(keys, Kind.KIND_STRING)
-    if anew & SPARING_RESTART:      # first, or the total would replace the one that it spares
+cdef int put_string_total(Keyspace keys, Total total) noexcept nogil:
+    cdef int status = delta_begin_total(keys, total.anew) or put_removals(keys, Kind.KIND_STRING)
+    if total.anew == SPARING_RESTART:   # first, or the total would replace the one that it spares
         status = status or put_surplus_total(keys, Kind.KIND_STRING, empty_slice())
-        status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, anew)
-    status = status or put_counter(&keys.delta, total, fraction)
-    if anew == 1:
-        status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, anew)
+        status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, total.anew)
+    status = status or put_counter(&keys.delta, total.whole, total.fraction)
+    if total.anew == 1:
+        status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, total.anew)
     return status or delta_end(keys)
 
 

@@ -1,21 +1,18 @@
 """The keys of the index by score; see order_index.pxd."""
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport uint64_t
 
-from everwrite.crdt.scores cimport sortable, store_sortable
+from everwrite.crdt.scores cimport sortable
 from everwrite.crdt.state cimport LEVELS_CLEARED, SPACE_ORDER, Collection, collection_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_drop
-from everwrite.util.coding cimport Buffer, Slice, put_bytes, slice_of
+from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_u64_big, slice_of
 from everwrite.util.status cimport Status
 
 
 cdef int put_order_key(Buffer* into, Slice key, uint64_t order, Slice member) noexcept nogil:
-    cdef uint8_t score[8]
-    store_sortable(score, order)
-    return (
-        collection_key(into, SPACE_ORDER, key) | put_bytes(into, score, 8) | put_bytes(into, member.data, member.size)
-    )
+    cdef int failed = collection_key(into, SPACE_ORDER, key) or put_u64_big(into, order)
+    return failed or put_bytes(into, member.data, member.size)
 
 
 cdef int make_order_key(Keyspace keys, double score, Slice member) noexcept nogil:

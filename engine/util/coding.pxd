@@ -136,6 +136,12 @@ cdef inline int put_u8(Buffer* b, uint8_t value) noexcept nogil:
     return 0
 
 
+cdef inline void store_u64_big(uint8_t* at, uint64_t value) noexcept nogil:
+    cdef int i
+    for i in range(8):
+        at[i] = <uint8_t>(value >> (56 - 8 * i))
+
+
 cdef inline void store_u32_big(uint8_t* at, uint32_t value) noexcept nogil:
     at[0] = value >> 24
     at[1] = (value >> 16) & 0xff
@@ -177,6 +183,12 @@ cdef inline int put_u64(Buffer* b, uint64_t value) noexcept nogil:
     b.size += 8     # first, because the compiler must assume that the bytes overwrite it
     store_u64(b.data + b.size - 8, value)
     return 0
+
+
+cdef inline int put_u64_big(Buffer* b, uint64_t value) noexcept nogil:
+    cdef uint8_t field[8]
+    store_u64_big(field, value)
+    return put_bytes(b, field, 8)
 
 
 cdef inline int store_varint(uint8_t* at, uint64_t value) noexcept nogil:

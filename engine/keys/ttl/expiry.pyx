@@ -21,7 +21,7 @@ from everwrite.keys.ttl.lifetime_writes cimport (
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, put_bytes, slice_of,
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, load_u64_big, put_bytes, slice_of,
 )
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -61,13 +61,7 @@ cdef LsmIterator* expiry_iterator(Keyspace keys) noexcept nogil:
 
 
 cdef int64_t indexed_expiry(Slice stored) noexcept nogil:
-    cdef int64_t deadline = 0
-    cdef int i
-    if stored.size < 9 or stored.data[0] != SPACE_EXPIRY:
-        return 0
-    for i in range(1, 9):
-        deadline = (deadline << 8) | stored.data[i]
-    return deadline
+    return <int64_t>load_u64_big(stored.data + 1) if stored.size >= 9 and stored.data[0] == SPACE_EXPIRY else 0
 
 
 cdef Slice indexed_key(Slice stored) noexcept nogil:

@@ -6,8 +6,6 @@ is an origin and a timestamp in big-endian order, and a tag. So a range of time 
 Thread safety: needs the lock. Functions are about the loaded key, and return a `Status`.
 """
 
-from libc.stdint cimport uint64_t
-
 from everwrite.crdt.clock cimport Dot
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
@@ -28,7 +26,6 @@ cdef inline Dot place_of(Slice name) noexcept nogil:
 
 
 cdef bint can_hide(int kind) noexcept nogil
-cdef int put_u64_big(Buffer* into, uint64_t value) noexcept nogil
 cdef int put_place(Buffer* into, int area, Dot place) noexcept nogil
 # A walk of KIND_HIDDEN goes on from a place, or with origin 0 from the start of the area.
 cdef int seek_hidden(Walk* walk, int area, Dot place) noexcept nogil

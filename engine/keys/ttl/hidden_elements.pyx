@@ -1,10 +1,9 @@
 """The names of hidden elements; see hidden_elements.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.kind_traits cimport DATA_TYPES, element_name_fits
-from everwrite.crdt.scores cimport store_sortable
 from everwrite.crdt.state cimport (
     ARCHIVED_NAME, ARCHIVED_RUN, EMPTY_TAG, HIDDEN_WRITE, KINDS_MAX, KIND_SET, KIND_STRING, ROLE_CLAIM, ROLE_SEALED_RUN,
     SHOWN_KINDS, TAG_AT, Element,
@@ -12,7 +11,7 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_next
-from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_u8, slice_of
+from everwrite.util.coding cimport Buffer, Slice, put_u64_big, put_u8, slice_of
 
 import struct
 
@@ -69,12 +68,6 @@ cdef class EndedStatePart(DataType):
 
     cdef bint is_item(self, Slice name) noexcept nogil:
         return False
-
-
-cdef int put_u64_big(Buffer* into, uint64_t value) noexcept nogil:
-    cdef uint8_t field[8]
-    store_sortable(field, value)
-    return put_bytes(into, field, 8)
 
 
 cdef int put_place(Buffer* into, int area, Dot place) noexcept nogil:

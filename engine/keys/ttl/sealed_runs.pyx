@@ -13,11 +13,11 @@ from everwrite.crdt.ttl.entries cimport ADOPTED_SLOT, RESTORED_SLOT, add_ttl_ent
 from everwrite.crdt.ttl.lifetimes cimport has_value, is_same_life
 from everwrite.keys.deltas cimport put_element
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.hidden_elements cimport next_hidden, place_of, put_place, put_u64_big, seek_hidden
+from everwrite.keys.ttl.hidden_elements cimport next_hidden, place_of, put_place, seek_hidden
 from everwrite.keys.ttl.hidden_removals cimport NAMED_REMOVALS_BYTES
 from everwrite.keys.ttl.record_edits cimport RecordEdit, add_entry
 from everwrite.storage.walk cimport Walk, walk_free
-from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, load_u64_big, put_u8
+from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, load_u64_big, put_u64_big, put_u8
 
 
 cdef int put_archived_run(Keyspace keys, const TtlEntry* run, uint8_t flags) noexcept nogil:

@@ -6,13 +6,13 @@ from libc.stdlib cimport free, realloc
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT
 from everwrite.crdt.clock cimport Dot, dot_compare, put_dot
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.scores cimport store_sortable
 from everwrite.crdt.state cimport CREATION_NAME, GIVEN_NAME, KIND_BOUNDED, USED_NAME, element_live, saturate, wide_t
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_slice, load_u64, load_u64_big, put_bytes, put_slice, put_u8, put_varint, slice_of, store_u64,
+    store_u64_big,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -175,10 +175,10 @@ cdef class BoundedCounters:
 
     cdef int _put_cell_name(self, Buffer* into, Dot generation, uint64_t origin, uint64_t target) noexcept nogil:
         cdef uint8_t name[32]
-        store_sortable(&name[0], generation.origin)
-        store_sortable(&name[8], generation.timestamp)
-        store_sortable(&name[16], origin)
-        store_sortable(&name[24], target)
+        store_u64_big(&name[0], generation.origin)
+        store_u64_big(&name[8], generation.timestamp)
+        store_u64_big(&name[16], origin)
+        store_u64_big(&name[24], target)
         into.size = 0
         return put_bytes(into, name, GIVEN_NAME if target else (USED_NAME if origin else CREATION_NAME))
 

@@ -2,6 +2,7 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.keys.deltas cimport Total
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
@@ -30,4 +31,4 @@ cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogi
 # The parts that delete the loaded field. The TTL of a number stays until the delete is stable.
 cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil
 # The whole update that gives this origin's row of the loaded field a new total; see `put_element_total`.
-cdef int increment_field(Keyspace keys, Slice field, int64_t total, int anew, uint64_t fraction) noexcept nogil
+cdef int increment_field(Keyspace keys, Slice field, Total total) noexcept nogil

@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport (
     rows_find, rows_insert, show_element,
 )
 from everwrite.keys.deltas cimport (
-    delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
+    Total, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes, shares_lifetimes
@@ -95,13 +95,13 @@ cdef int _put_counting_run(Keyspace keys, Slice field, bint anew) noexcept nogil
     return _put_run(keys, field, deadline)
 
 
-cdef int increment_field(Keyspace keys, Slice field, int64_t total, int anew, uint64_t fraction) noexcept nogil:
+cdef int increment_field(Keyspace keys, Slice field, Total total) noexcept nogil:
     cdef bint creates = keys.absent or not element_live(&keys.element)
-    anew |= creates and shares_lifetimes(keys, keys.loaded_key())
+    cdef int anew = total.anew | (creates and shares_lifetimes(keys, keys.loaded_key()))
     cdef int64_t zero = FIELD_CREATED if creates and anew and may_share_lifetimes(keys, keys.loaded_key()) else 0
     return (
         delta_begin_total(keys, anew) or put_removals(keys, KIND_MAP)
-        or put_element_total(keys, KIND_MAP, field, <int64_t>(<uint64_t>total + zero), anew, zero, fraction)
+        or put_element_total(keys, KIND_MAP, field, <int64_t>(<uint64_t>total.whole + zero), anew, zero, total.fraction)
         or _put_counting_run(keys, field, anew) or delta_end(keys)
     )
 

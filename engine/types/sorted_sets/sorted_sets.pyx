@@ -8,8 +8,7 @@ from libc.string cimport memcpy
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.element_cursor cimport aim_at_order
 from everwrite.crdt.scores cimport (
-    SCORE_SIZE, element_score, load_sortable, of_sortable, score_bits, score_of_bits, sortable, store_score,
-    store_sortable,
+    SCORE_SIZE, element_score, of_sortable, score_bits, score_of_bits, sortable, store_score,
 )
 from everwrite.crdt.state cimport (
     IF_FIRST, IF_GREATER, IF_LESS, KIND_SORTED_SET, MAX_KEY, Element, Row, element_live, head_count, head_find,
@@ -23,7 +22,8 @@ from everwrite.keys.order_index cimport make_order_key, order_place
 from everwrite.keys.ranks cimport NEAR, rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_reserve, buffer_slice, malloc_zeroed, put_bytes, slice_compare, slice_of,
+    Buffer, Slice, buffer_reserve, buffer_slice, load_u64_big, malloc_zeroed, put_bytes, slice_compare, slice_of,
+    store_u64_big,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -147,7 +147,6 @@ cdef int op_sorted_set_increment(Keyspace keys, Slice key, Slice member, double*
     cdef double shown = amount
     cdef int anew = 0
     cdef bint live
-    cdef int failed
     cdef int status = keys.begin_as(key, KIND_SORTED_SET)
     if status < 0:
         return status
@@ -172,16 +171,9 @@ cdef int op_sorted_set_increment(Keyspace keys, Slice key, Slice member, double*
         return fault_key(Status.ERR_OVERFLOW, key)
     if live and _fit_total(keys, anew, &total, &shown) < 0:
         return Status.ERR_MEMORY
-    status = delta_begin_total(keys, anew)
-    status = status or put_removals(keys, KIND_SORTED_SET)
-    if status < 0:
-        return status
-    failed = put_element_total(
-        keys, KIND_SORTED_SET, member, <int64_t>score_bits(total), anew, <int64_t>score_bits(0.0)
-    )
-    if failed:
-        return Status.ERR_MEMORY
-    status = delta_end(keys)
+    status = delta_begin_total(keys, anew) or put_removals(keys, KIND_SORTED_SET)
+    status = status or put_element_total(keys, KIND_SORTED_SET, member, <int64_t>score_bits(total), anew, 0)
+    status = status or delta_end(keys)
     if status == Status.OK:
         score[0] = shown
     return status
@@ -222,11 +214,11 @@ cdef int _count_scores(Keyspace keys, double first, double last, uint64_t* count
     if sortable(first) > sortable(last):
         return Status.OK
     if first != -INFINITY:
-        store_sortable(score, sortable(first))
+        store_u64_big(score, sortable(first))
         status = rank_of(keys, KIND_SORTED_SET, slice_of(score, 8), &below)
     count[0] = head_count(&keys.head, KIND_SORTED_SET)
     if status == Status.OK and last != INFINITY:
-        store_sortable(score, sortable(last) + 1)
+        store_u64_big(score, sortable(last) + 1)
         status = rank_of(keys, KIND_SORTED_SET, slice_of(score, 8), count)
     count[0] -= below
     return status
@@ -244,7 +236,7 @@ cdef int _member_at(Keyspace keys, uint64_t rank, bint from_end, Slice* member, 
 cdef inline int _split_place(Slice place, Slice* member, double* score) noexcept nogil:
     if place.size < 8:
         return fault_corrupt(b"key state", 0, b"an entry of a sorted set's order is too short")
-    score[0] = of_sortable(load_sortable(place.data))
+    score[0] = of_sortable(load_u64_big(place.data))
     member[0] = slice_of(place.data + 8, place.size - 8)
     return 1
 
@@ -286,7 +278,7 @@ cdef int _aim_members(
     it.walk.beyond_edge = not included and (reverse or after != NULL)
     it.last = sortable(last)
     # Nothing sorts above the greatest number, so there is a next place in the order of bytes.
-    store_sortable(score, sortable(first) + (reverse and after == NULL))
+    store_u64_big(score, sortable(first) + (reverse and after == NULL))
     cdef int status = aim_at_order(&it.walk, keys.lsm, keys.loaded_key(), &keys.head)
     status = status or put_bytes(&it.walk.edge, score, SCORE_SIZE)
     return status if after == NULL else status or put_bytes(&it.walk.edge, after.data, after.size)
@@ -297,7 +289,7 @@ cdef int members_next(Keyspace keys, Members* it, Slice* member, double* score) 
     cdef int status = walk_next(&it.walk, keys.lsm, &place)
     if status <= 0 or (status := _split_place(place, member, score)) < 0:
         return status
-    cdef uint64_t order = load_sortable(place.data)
+    cdef uint64_t order = load_u64_big(place.data)
     return order >= it.last if it.walk.reverse else order <= it.last
 
 

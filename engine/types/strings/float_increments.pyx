@@ -13,20 +13,15 @@ from everwrite.crdt.state cimport (
     rows_find, show_element,
 )
 from everwrite.types.strings.bit_writes cimport op_fold_bits
-from everwrite.keys.deltas cimport begins_anew, delta_begin, delta_end, put_element, put_removals, put_string_total
+from everwrite.keys.deltas cimport (
+    Total, begins_anew, delta_begin, delta_end, put_element, put_removals, put_string_total,
+)
 from everwrite.types.hashes.field_ttls cimport begin_fields, increment_field, loaded_field_deadline, put_kept_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.strings.strings cimport op_get, op_set, set_register
 from everwrite.util.coding cimport Slice, empty_slice, slice_of
 from everwrite.util.fixed_point cimport fixed_floor, fixed_fraction, fixed_in_range, fixed_t, parse_fixed
 from everwrite.util.status cimport Status, fault_key
-
-
-# The next running total of this store's row.
-cdef struct Total:
-    int64_t whole
-    uint64_t fraction
-    int anew
 
 
 cdef bint parse_long_double(Slice text, long double* value) noexcept nogil:
@@ -128,7 +123,7 @@ cdef int op_increment_float(Keyspace keys, Slice key, long double amount, FloatT
     if not _next_total(keys, shown, _text(result), base, keys.head.rows, keys.head.size, &total):
         deadline = 0 if keys.absent else head_deadline(&keys.head)
         return min(op_set(keys, key, _text(result), 0, deadline, NULL, NULL), 0)
-    return put_string_total(keys, total.whole, total.anew, total.fraction)
+    return put_string_total(keys, total)
 
 
 cdef int op_map_increment_float(
@@ -153,7 +148,7 @@ cdef int op_map_increment_float(
         base = keys.element.dots[keys.element.size - 1].value
     if not _next_total(keys, shown, _text(result), base, keys.element.rows, keys.element.row_count, &total):
         return _write_field(keys, field, _text(result))
-    return increment_field(keys, field, total.whole, total.anew, total.fraction)
+    return increment_field(keys, field, total)
 
 
 cdef int _write_field(Keyspace keys, Slice field, Slice value) noexcept nogil:

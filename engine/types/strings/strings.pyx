@@ -3,15 +3,14 @@
 An operation checks the bucket's policy first, then tries the fast path, and otherwise merges a delta.
 """
 
-from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport put_expiry, put_register
-from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
+from everwrite.crdt.state cimport MAX_VALUE, Kind, head_count, head_deadline
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.types.strings.bit_writes cimport op_fold_bits
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_end, kept_fraction, next_total, put_large_register, put_resets, put_string_total,
-    sum_checked,
+    Total, delta_begin, delta_end, next_total, put_large_register, put_resets, put_string_total, sum_checked,
 )
 from everwrite.keys.fast_path cimport get_short, increment_quick, set_plain
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
@@ -118,7 +117,7 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
         return status
     if not parse_integer(value, &current):
         return fault_key(Status.ERR_NOT_INTEGER, key)
-    if (amount > 0 and current > INT64_MAX - amount) or (amount < 0 and current < INT64_MIN - amount):
+    if sum_checked(current, amount, result) < 0:
         return fault_key(Status.ERR_OVERFLOW, key)
     value = slice_of(number, write_decimal(number, current))
     status = atomic_begin(keys) if alone else Status.OK
@@ -137,15 +136,10 @@ cdef int _increment(Keyspace keys, Slice key, int64_t amount, int64_t* result) n
 
 
 cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
-    cdef const Row* row
-    cdef int anew = 0
     cdef Slice shown
     cdef int64_t current = 0
-    cdef int64_t total
-    cdef uint64_t fraction = 0
-    cdef int kind
-    cdef int status
-    kind = _get(keys, key, &shown)
+    cdef Total total
+    cdef int status, kind = _get(keys, key, &shown)
     if kind < 0:
         return kind
     if kind and not parse_integer(shown, &current):
@@ -154,9 +148,5 @@ cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* 
     if status == Status.OK and kind and head_count(&keys.head, Kind.KIND_BITS):
         # Increments add to the register, which lacks the bit writes.
         status = op_fold_bits(keys)
-    if status == Status.OK:
-        row = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
-        anew = begins_anew(keys, row, keys.head.rows + keys.head.size)
-        fraction = kept_fraction(row, anew)
-        status = next_total(row, anew, amount, &total)
-    return fault_key(status, key) if status < 0 else put_string_total(keys, total, anew, fraction)
+    status = status or next_total(keys, keys.head.rows, keys.head.size, amount, &total)
+    return fault_key(status, key) if status < 0 else put_string_total(keys, total)
