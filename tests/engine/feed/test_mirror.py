@@ -12,7 +12,7 @@ from tests.support import native
 from tests.support.compiled import patch_compiled
 from tests.support.mirror import Mirror
 from tests.support.sampling import parts, seed_range
-from tests.support.stores import exchange, join_state, open_store, send_changes
+from tests.support.stores import exchange, hide_ended_lifetimes, join_state, open_store, send_changes
 
 START_MS = 1_800_000_000_000
 KEYS = [b"a", b"b", b"c"]
@@ -159,3 +159,35 @@ def test_a_mirror_of_documents_equals_the_store(first, monkeypatch):
 
 def test_no_event_is_left_to_a_write_that_has_not_arrived(monkeypatch):
     run(3679, monkeypatch)
+
+
+@pytest.mark.parametrize("seconds", [50, 100])
+@pytest.mark.parametrize("renewer_has_both", [False, True])
+def test_a_mirror_gets_the_writes_that_a_renewal_reveals(renewer_has_both, seconds):
+    store, renewer = stores = [open_store(number, now_ms=START_MS) for number in (1, 2)]
+    for db in stores:
+        db[b"hello"] = b""
+    exchange(*stores)
+    renewer.set(b"key").add(b"short")
+    renewer.expire(b"key", 10)
+    store.set(b"key").add(b"long")
+    store.expire(b"key", 100)
+    exchange(*stores) if renewer_has_both else send_changes(renewer, store)
+    with closing(Mirror()) as mirror:
+
+        def mirrored():
+            while True:
+                feed = store.watch(cursor=mirror.cursor, snapshot="when_needed")
+                mirror.apply(feed.poll(0), feed.cursor)
+                if feed.caught_up:
+                    return mirror.content(store.now_ms())
+
+        mirrored()
+        renewer.set_time(START_MS + 5000)
+        renewer.expire(b"key", seconds)
+        store.set_time(START_MS + 20_000)
+        hide_ended_lifetimes(store)
+        mirrored()
+        send_changes(renewer, store)
+        assert set(store.set(b"key")) == {b"short", b"long"}
+        assert mirrored() == content_of(store)
