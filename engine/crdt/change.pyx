@@ -266,9 +266,7 @@ cdef int put_stamp(Buffer* header, uint64_t basis, Dot deleted) noexcept nogil:
 
 
 cdef int put_register(Buffer* into, uint8_t flags, Dot over, Slice value) noexcept nogil:
-    return (
-        put_u8(into, PartTag.PART_REGISTER) | put_u8(into, flags) | put_dot(into, over) | put_slice(into, value)
-    )
+    return put_u8(into, PartTag.PART_REGISTER) | put_u8(into, flags) | put_dot(into, over) | put_slice(into, value)
 
 
 cdef int put_register_end(Buffer* into, const Head* head) noexcept nogil:
@@ -297,13 +295,8 @@ cdef int put_replacement(Buffer* into, Dot over, uint64_t after) noexcept nogil:
 
 
 cdef int put_counter(Buffer* into, int64_t total, uint64_t fraction) noexcept nogil:
-    if fraction:
-        return (
-            put_u8(into, PartTag.PART_DECIMAL_COUNTER)
-            | put_u64(into, <uint64_t>total)
-            | put_u64(into, fraction & ~DECIMAL_ROW)
-        )
-    return put_u8(into, PartTag.PART_COUNTER) | put_u64(into, <uint64_t>total)
+    cdef int failed = put_u8(into, PartTag.PART_DECIMAL_COUNTER if fraction else PartTag.PART_COUNTER)
+    return failed or put_u64(into, <uint64_t>total) or (put_u64(into, fraction & ~DECIMAL_ROW) if fraction else 0)
 
 
 cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil:
@@ -357,12 +350,13 @@ cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil:
     return 0
 
 
-cdef inline int _begin_reset(Buffer* into, int kind, Slice name) noexcept nogil:
-    return put_u8(into, PartTag.PART_ELEMENT) or put_u8(into, <uint8_t>kind) or put_slice(into, name) or put_u8(into, 0)
+cdef inline int _begin_reset(Buffer* into, int kind, Slice name, size_t dot_count) noexcept nogil:
+    cdef int failed = put_u8(into, PartTag.PART_ELEMENT) or put_u8(into, <uint8_t>kind) or put_slice(into, name)
+    return failed or put_u8(into, 0) or put_varint(into, dot_count)
 
 
 cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* element) noexcept nogil:
-    return _begin_reset(into, kind, name) or put_u8(into, 0) or put_floor_list(into, element.rows, element.row_count)
+    return _begin_reset(into, kind, name, 0) or put_floor_list(into, element.rows, element.row_count)
 
 
 cdef int put_total_reset(Buffer* into, int kind, Slice name, Row row) noexcept nogil:
@@ -370,7 +364,7 @@ cdef int put_total_reset(Buffer* into, int kind, Slice name, Row row) noexcept n
     if kind == KIND_STRING:
         return put_u8(into, PartTag.PART_FLOORS) or put_floor_list(into, &row, 1, True)
     # The dot makes replicas wait for the total, and so for the earlier ones.
-    cdef int failed = _begin_reset(into, kind, name) or put_u8(into, 1) or put_dot(into, Dot(row.origin, row.counter))
+    cdef int failed = _begin_reset(into, kind, name, 1) or put_dot(into, Dot(row.origin, row.counter))
     return failed or put_floor_list(into, &row, 1, True)
 
 

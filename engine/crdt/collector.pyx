@@ -7,6 +7,7 @@ from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_raise,
 )
 from everwrite.crdt.horizons cimport Horizon
+from everwrite.crdt.join cimport drop_empty_rows
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.last_updates cimport ForgottenUpdates, forgettable_update, newest_client_update
@@ -370,7 +371,7 @@ cdef class Collector(CompactionFilter):
             return status
         if self._is_spared(key) or self._drop_totals(self.element.rows, self.element.row_count) == 0:
             return Collected.KEPT
-        if not _drop_empty_rows(&self.element):
+        if not drop_empty_rows(&self.element):
             return Collected.DROPPED
         self.slimmed.size = 0
         if element_encode(&self.element, &self.slimmed) < 0:
@@ -404,17 +405,6 @@ cdef inline bint _has_dead_totals(const Element* element) noexcept nogil:
     return False
 
 
-cdef bint _drop_empty_rows(Element* element) noexcept nogil:
-    """Returns whether anything is left of the element."""
-    cdef size_t i, kept = 0
-    for i in range(element.row_count):
-        if element.rows[i].counter or element.rows[i].floor:
-            element.rows[kept] = element.rows[i]
-            kept += 1
-    element.row_count = kept
-    return kept != 0 or element.size != 0
-
-
 cdef bint _collect_pack(Collector self) noexcept nogil:
     """Drop the dead totals in a settled key's pack. Returns whether it changed: after any error it stays as it is."""
     cdef Slice old = self.head.pack.bytes
@@ -426,7 +416,7 @@ cdef bint _collect_pack(Collector self) noexcept nogil:
         if pack_decode(old.data, record.value, &self.element) < 0:
             return False
         dropped += self._drop_totals(self.element.rows, self.element.row_count)
-        if _drop_empty_rows(&self.element):
+        if drop_empty_rows(&self.element):
             self.slimmed.size = 0
             status = pack_encode(&self.pack, &self.element, &self.slimmed)
             status = status or put_slice(&self.pack, record.name) or put_slice(&self.pack, buffer_slice(&self.slimmed))

@@ -32,8 +32,9 @@ cdef bint seen_covers(const Seen* seen, Dot dot) noexcept nogil
 cdef bint has_dot(const Element* element, Dot dot) noexcept nogil
 # Rows of a head, which carry its context, or those that a delta brings, which carry none.
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil
-# Put a row in its place among its origin's totals. Unlike a join, its floor resets none of the others.
+# Put a row in its place among its origin's totals. Unlike a join, its floor resets none of the others. A `Status`.
 cdef int add_total(Row** rows, size_t* size, size_t* capacity, const Row* row) noexcept nogil
+cdef bint drop_empty_rows(Element* element) noexcept nogil   # returns whether anything is left of it
 cdef int join_register(
     Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank, bint yields
 ) noexcept nogil

@@ -136,12 +136,21 @@ cdef inline bint _covers(const Row* rows, size_t size, Dot dot) noexcept nogil:
     return row != NULL and row.context >= dot.timestamp
 
 
+cdef bint drop_empty_rows(Element* element) noexcept nogil:
+    cdef size_t i, kept = 0
+    for i in range(element.row_count):
+        if element.rows[i].counter or element.rows[i].floor:
+            element.rows[kept] = element.rows[i]
+            kept += 1
+    element.row_count = kept
+    return kept != 0 or element.size != 0
+
+
 cdef int _join_element_rows(
     Element* mine, const Row* context, size_t context_size, const Element* theirs, const Seen* seen
 ) noexcept nogil:
     """The rows of an element, whose contexts stand in the heads of the key."""
     cdef int outcome = Outcome.UNCHANGED
-    cdef size_t kept = 0
     cdef size_t i
     cdef uint64_t origin
     cdef Row* row
@@ -164,11 +173,7 @@ cdef int _join_element_rows(
             total_count(&theirs.rows[i], theirs.rows + theirs.row_count), _context_of(context, context_size, origin),
             _context_of(seen.rows, seen.row_count, origin),
         )
-    for i in range(mine.row_count):
-        if mine.rows[i].counter or mine.rows[i].floor:
-            mine.rows[kept] = mine.rows[i]
-            kept += 1
-    mine.row_count = kept
+    drop_empty_rows(mine)
     return outcome
 
 
@@ -333,8 +338,7 @@ cdef int join_element(
     """
     cdef int outcome = Outcome.UNCHANGED
     cdef int status
-    cdef size_t kept = 0
-    cdef size_t i
+    cdef size_t i, kept = 0
     cdef bint removed_some = False
     for i in range(mine.size):
         if has_dot(theirs, mine.dots[i].dot) or not seen_covers(seen, mine.dots[i].dot):

@@ -31,17 +31,17 @@ cdef int put_eviction(Keyspace keys) noexcept nogil
 # and load it again. Not within a group.
 cdef int reset_increments(Keyspace keys, Slice key) noexcept nogil
 
-cdef enum:
-    SPARING_RESTART = 2
+cdef enum Restart:
+    NO_RESTART, FULL_RESTART, SPARING_RESTART   # the last keeps the origin's earlier totals
 
 cdef struct Total:
     int64_t whole
     uint64_t fraction
     int anew
 
-# Whether this store's next increment restarts its total, which is `row`: 0, 1, or SPARING_RESTART to keep the earlier
-# ones. The change then has a floor of `zero` just below its own timestamp, so it does not matter who has the old total.
-cdef int begins_anew(Keyspace keys, const Row* row, const Row* end) noexcept nogil
+# The `Restart` of this store's total, which is `row`, by its next increment. A change that restarts it has a floor of
+# `zero` just below its own timestamp, so it does not matter who still has the old total.
+cdef int restart_of(Keyspace keys, const Row* row, const Row* end) noexcept nogil
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil  # the same, where there is no total of its own
 cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil
 cdef int put_string_total(Keyspace keys, Total total) noexcept nogil   # a whole update

@@ -1,7 +1,7 @@
 """Local updates; see deltas.pxd."""
 
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint32_t, uint64_t, uint8_t
-from libc.string cimport memcpy
+from libc.string cimport memcpy, memset
 
 from everwrite.crdt.change cimport (
     ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_TOMBSTONE, Change, change_parse,
@@ -29,7 +29,7 @@ from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.preloading cimport preload_merge
-from everwrite.keys.ttl.hidden_removals cimport TOTALS_MAX, put_surplus_total
+from everwrite.keys.ttl.hidden_removals cimport put_surplus_total
 from everwrite.keys.ttl.lifetime_writes cimport hides_expired_content, leaves_lifetime, put_lifetime
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.strings.siblings cimport shows_siblings
@@ -285,12 +285,12 @@ cdef int put_element(
     # A new lifetime overwrites nothing of the hidden one, which a renewal may bring back for longer.
     if keys.expired and flags and not TRAITS[kind].replaced and hides_expired_content(keys):
         removes = False
-    cdef size_t reset = keys.element.row_count
-    if reset and removes and flags and keys.head.lifetime.first_ended:
-        for i in range(reset):
+    cdef size_t floors = keys.element.row_count
+    if floors and removes and flags and keys.head.lifetime.first_ended:
+        for i in range(floors):
             if row_live(&keys.element.rows[i]) and put_total_reset(&keys.delta, kind, name, keys.element.rows[i]):
                 return Status.ERR_MEMORY
-        reset = 0
+        floors = 0
     if buffer_reserve(&keys.delta, ELEMENT_PART_BYTES_MAX + name.size + value.size) < 0:
         return Status.ERR_MEMORY
     cdef uint8_t* at = keys.delta.data + keys.delta.size
@@ -309,7 +309,7 @@ cdef int put_element(
     keys.delta.size = at + store_varint(at, keys.element.size) - keys.delta.data
     for i in range(keys.element.size):
         failed |= put_dot(&keys.delta, keys.element.dots[i].dot)
-    return failed | put_floor_list(&keys.delta, keys.element.rows, reset)
+    return failed | put_floor_list(&keys.delta, keys.element.rows, floors)
 
 
 cdef bint takes_updates(Keyspace keys) noexcept nogil:
@@ -395,25 +395,23 @@ cdef int sum_checked(int64_t a, int64_t b, int64_t* result) noexcept nogil:
 
 cdef int next_total(Keyspace keys, const Row* rows, size_t size, int64_t amount, Total* total) noexcept nogil:
     cdef const Row* row = rows_find(rows, size, keys.own_origin)
-    total[0] = Total(amount, 0, begins_anew(keys, row, rows + size))
+    total[0] = Total(amount, 0, restart_of(keys, row, rows + size))
     if row == NULL or total.anew:
         return Status.OK
     total.whole, total.fraction = <int64_t>(<uint64_t>row.total + <uint64_t>amount), row.fraction
     return sum_checked(<int64_t>(<uint64_t>row.total - <uint64_t>row.floor_total), amount, &amount)
 
 
-cdef int begins_anew(Keyspace keys, const Row* row, const Row* end) noexcept nogil:
+cdef int restart_of(Keyspace keys, const Row* row, const Row* end) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef size_t count = total_count(row, end) if row != NULL and (row.counter or row.floor) else 0
     if count and row_live(row) and not keys.absent:
         # Each lifetime has its own total.
-        return SPARING_RESTART * (
-            head.has_record and count < TOTALS_MAX and leaves_lifetime(head, Dot(row.origin, row.counter))
-        )
+        return SPARING_RESTART if leaves_lifetime(head, Dot(row.origin, row.counter)) else NO_RESTART
     # A total of this origin may be hidden.
     if head.lifetime.first_ended or hides_expired_content(keys) or (count > 1 and not keys.absent):
         return SPARING_RESTART
-    return count != 0 or begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
+    return FULL_RESTART if count or begins_anew_in(keys, keys.placement.leaf(keys.loaded_key())) else NO_RESTART
 
 
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil:
@@ -430,8 +428,10 @@ cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil:
 
 
 cdef int _put_start_floor(Keyspace keys, int64_t zero, int anew) noexcept nogil:
-    cdef Row start = Row(keys.own_origin, 0, 0, keys.clock.last - 1, zero, 0, 0, 0, 0, 0, False)
-    return put_floor_list(&keys.delta, &start, anew != 0, anew & SPARING_RESTART != 0)
+    cdef Row start
+    memset(&start, 0, sizeof(Row))
+    start.origin, start.counter, start.total = keys.own_origin, keys.clock.last - 1, zero
+    return put_floor_list(&keys.delta, &start, anew != NO_RESTART, anew == SPARING_RESTART)
 
 
 cdef int put_string_total(Keyspace keys, Total total) noexcept nogil:
@@ -440,7 +440,7 @@ cdef int put_string_total(Keyspace keys, Total total) noexcept nogil:
         status = status or put_surplus_total(keys, Kind.KIND_STRING, empty_slice())
         status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, total.anew)
     status = status or put_counter(&keys.delta, total.whole, total.fraction)
-    if total.anew == 1:
+    if total.anew == FULL_RESTART:
         status = status or put_u8(&keys.delta, PART_FLOORS) or _put_start_floor(keys, 0, total.anew)
     return status or delta_end(keys)
 

@@ -206,9 +206,10 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
         status = defeat_after(keys, change)
     if status >= 0 and keys.head.ttl_count:
         status = prune_ttl_writes(&keys.head, Dot(0, 0))
-    if status >= 0 and head_find(&keys.head, KIND_HIDDEN) != NULL:
+    cdef bint has_hidden = head_find(&keys.head, KIND_HIDDEN) != NULL
+    if status >= 0 and has_hidden:
         status = restore_runs(keys)
-    if status >= 0 and (keys.head.has_record or keys.head.record.count or hid_elements):
+    if status >= 0 and (keys.head.has_record or keys.head.record.count or hid_elements or has_hidden):
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
         resolve_lifetime(&keys.head)
         status = _follow_cuts(keys, change, cuts, hid_elements) if keys.head.collection_count else Status.OK

@@ -59,7 +59,7 @@ cdef int64_t deadline_of_writes(const Head* head, uint64_t origin, bint is_own, 
 cdef bint is_hidden_write(const Head* head, Dot write) noexcept nogil
 cdef uint64_t next_boundary(const Head* head, uint64_t timestamp) noexcept nogil    # below which that cannot change
 cdef bint is_hidden_total(const Head* head, const Row* row) noexcept nogil
-cdef TtlEntry* run_of(const Head* head, Dot write) noexcept nogil
+cdef TtlEntry* run_of(const Head* head, Dot write) noexcept nogil    # the run or claim that covers it, or the remaining
 # From which timestamp on a run's writes outlive a time; UINT64_MAX if none does.
 cdef uint64_t cut_of_run(const Head* head, const TtlEntry* run, int64_t ms) noexcept nogil
 

@@ -8,7 +8,7 @@ from everwrite.util.coding cimport Slice
 
 cdef enum:
     NAMED_REMOVALS_BYTES = 64 << 10
-    TOTALS_MAX = 8      # of one origin, unless they show: those of its first six lifetimes, and of the last two
+    TOTALS_MAX = 8      # of one origin: the first six and the last two. Those in between stay only while they show.
 
 # All of them, and whatever else the store has seen of the elements.
 cdef int put_hidden_removals(Keyspace keys, bint with_register) noexcept nogil

@@ -22,7 +22,7 @@ cdef bint may_share_lifetimes(Keyspace keys, Slice key) noexcept nogil     # it 
 cdef bint takes_new_basis(Keyspace keys) noexcept nogil
 # Whether a write of the loaded, expired key only hides the old content, because a renewal may still arrive.
 cdef bint hides_expired_content(Keyspace keys) noexcept nogil
-# Whether the origin's next write belongs to another lifetime than this one. The head has a record.
+# Whether the origin's next write belongs to another lifetime than `write`.
 cdef bint leaves_lifetime(const Head* head, Dot write) noexcept nogil
 # Appended to the finished `keys.delta`, which is parsed as `change`, if it needs one.
 cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil

@@ -141,8 +141,9 @@ cdef void _read_intent(const Head* head, const Change* change, Intent* intent) n
         intent.is_finished |= part.tag == PART_LIFETIME
 
 
-cdef bint _empties_key(const Head* head, const Change* change) noexcept nogil:
+cdef bint _empties_key(Keyspace keys, const Change* change) noexcept nogil:
     """Whether a change that adds nothing removes all elements. A command may name one twice."""
+    cdef const Head* head = &keys.head
     cdef Slice names[EMPTYING_REMOVALS_MAX]
     cdef Reader r = reader_of(change.parts)
     cdef Part part
@@ -156,7 +157,13 @@ cdef bint _empties_key(const Head* head, const Change* change) noexcept nogil:
             while not slice_equal(names[at], part.name):
                 at += 1
             distinct += at == distinct
-    return 0 < distinct == head_count(head, kind) and kinds_alive(head) == 1
+    cdef bint empties = 0 < distinct == head_count(head, kind) and kinds_alive(head) == 1
+    # The resolution of a conflict names an element, and leaves one of its writes.
+    r = reader_of(change.parts)
+    while empties and part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT and part.kind == kind and keys.load_element(kind, part.name) > 0:
+            empties = not 0 < part.dot_count < keys.element.size
+    return empties
 
 
 cdef inline bint _has_set_value(const Head* head) noexcept nogil:
@@ -195,23 +202,25 @@ cdef bint _has_unstable_updates(Keyspace keys, uint64_t late) noexcept nogil:
 
 cdef void _claim(Keyspace keys, RecordEdit* edit, Dot life, uint64_t end, int64_t deadline) noexcept nogil:
     """Assign the writes without a run before `end` to a lifetime, or they would join a newer one."""
-    cdef uint64_t since = 0, kept = 0
+    cdef uint64_t since = 0, kept_upto = 0
     cdef TtlEntry* claim
-    cdef TtlEntry* copy
+    cdef TtlEntry* copy = NULL
     cdef size_t i
     # Another replica may have collected an earlier claim, unless that has never been live.
     for i in range(keys.head.record.count):
         claim = &keys.head.record.entries[i]
         if claim.role == ROLE_CLAIM and timestamp_at(claim.deadline) <= claim.dot.timestamp and not claim.is_replaced:
-            since = kept = max(since, claim.upto + 1)
+            since = kept_upto = max(since, claim.upto + 1)
     for i in range(keys.head.record.count):
         claim = &keys.head.record.entries[i]
-        if claim.role != ROLE_CLAIM or claim.slot >= RESTORED_SLOT or claim.is_replaced or claim.upto < kept:
+        if claim.role != ROLE_CLAIM or claim.slot >= RESTORED_SLOT or claim.is_replaced or claim.upto < kept_upto:
             continue
         if deadline <= edit.now_ms:
-            # So it is written again: a renewal of `life` alone must not reach its writes.
-            copy = add_entry(keys, edit, ROLE_CLAIM, claim.life, claim.deadline)
-            copy.since, copy.upto, claim.is_replaced, since = claim.since, claim.upto, True, max(since, claim.upto + 1)
+            # Repeat the others, or a renewal of `life` alone would reach their writes.
+            if copy == NULL or dot_compare(copy.life, claim.life) or not copy.since <= claim.since <= copy.upto + 1:
+                copy = add_entry(keys, edit, ROLE_CLAIM, claim.life, claim.deadline)
+                copy.since = claim.since
+            copy.upto, claim.is_replaced, since = max(copy.upto, claim.upto), True, max(since, claim.upto + 1)
         elif claim.dot.origin == edit.dot.origin and claim.since >= since:
             claim.is_replaced = is_same_life(claim.life, life) and claim.deadline > edit.now_ms
     if since < end:
@@ -247,7 +256,7 @@ cdef void _renew(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t un
 
 
 cdef bint _ends_together(const Head* head, const RecordEdit* edit) noexcept nogil:
-    """Whether one command has given all live lifetimes their TTL, if there are several and any has one."""
+    """False if the key has several live lifetimes, and they are neither all permanent nor under one command's TTL."""
     cdef const TtlEntry* run
     cdef bint has_several = False, has_all = True, is_given
     cdef size_t i, j
@@ -275,8 +284,8 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
         return
     cdef Dot life = _current_life(head, edit)
     # A store that takes one lifetime for ended renews only the others, so they unite only once all know of this TTL.
-    cdef bint is_tied = _ends_together(head, edit)
-    cdef bint is_settled = is_tied and not head.lifetime.first_ended and _is_settled(keys)
+    cdef bint ends_together = _ends_together(head, edit)
+    cdef bint is_settled = ends_together and not head.lifetime.first_ended and _is_settled(keys)
     # Another store's horizon may be ahead.
     for i in range(head.record.count + DERIVED_ENTRIES if is_settled else 0):
         if head.record.entries[i].role >= ROLE_RUN:
@@ -300,7 +309,7 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
         _renew(keys, edit, role, head.dot, until)
     if claims and deadline and has_other_writers(keys, keys.loaded_key()):
         _claim(keys, edit, life, edit.dot.timestamp, deadline)
-    if not is_tied:
+    if not ends_together:
         add_barrier(keys, edit)
 
 
@@ -369,6 +378,8 @@ cdef const TtlEntry* _continued_run(const Head* head, uint64_t origin) noexcept 
 
 
 cdef bint leaves_lifetime(const Head* head, Dot write) noexcept nogil:
+    if not head.has_record:
+        return False
     cdef const TtlEntry* own = _continued_run(head, write.origin)
     cdef Dot life = run_of(head, write).life
     return life.timestamp and not is_same_life(life, remaining_run(head).life if own == NULL else own.life)
@@ -464,7 +475,7 @@ cdef int put_lifetime(Keyspace keys, const Change* change) noexcept nogil:
             _plan_update(keys, &edit, change, &intent)
         if intent.gives_ttl and not intent.sets:
             _plan_ttl(keys, &edit, intent.deadline, ROLE_EVICTION if intent.evicts else ROLE_TTL)
-    elif head.has_record and _empties_key(head, change):
+    elif head.has_record and _empties_key(keys, change):
         _end_runs(keys, &edit, True)
         edit.actions = MAY_COALESCE
         if head_hides_writes(head):

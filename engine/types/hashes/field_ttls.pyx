@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport (
     rows_find, rows_insert, show_element,
 )
 from everwrite.keys.deltas cimport (
-    Total, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
+    FULL_RESTART, Total, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes, shares_lifetimes
@@ -97,7 +97,11 @@ cdef int _put_counting_run(Keyspace keys, Slice field, bint anew) noexcept nogil
 
 cdef int increment_field(Keyspace keys, Slice field, Total total) noexcept nogil:
     cdef bint creates = keys.absent or not element_live(&keys.element)
-    cdef int anew = total.anew | (creates and shares_lifetimes(keys, keys.loaded_key()))
+    cdef const Row* own = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
+    cdef int anew = total.anew
+    # The new run would reveal a spared total that the field's cut hides.
+    if (own != NULL and own.is_hidden) or (not anew and creates and shares_lifetimes(keys, keys.loaded_key())):
+        anew = FULL_RESTART
     cdef int64_t zero = FIELD_CREATED if creates and anew and may_share_lifetimes(keys, keys.loaded_key()) else 0
     return (
         delta_begin_total(keys, anew) or put_removals(keys, KIND_MAP)

@@ -14,8 +14,8 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.delete_wins cimport may_yield
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, put_tombstone,
-    remove_last_elements,
+    delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, put_tombstone,
+    remove_last_elements, restart_of,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free
@@ -323,7 +323,7 @@ cdef class JsonDocument(JsonView):
                 self.replace(node, result)
                 return result
         row = rows_find(self.keys.element.rows, self.keys.element.row_count, self.keys.own_origin)
-        cdef int anew = begins_anew(self.keys, row, self.keys.element.rows + self.keys.element.row_count)
+        cdef int anew = restart_of(self.keys, row, self.keys.element.rows + self.keys.element.row_count)
         cdef bint decimal = type(result) is float
         if row != NULL and not anew:
             own, masks = row[0], False      # this origin's first increment has marked the item

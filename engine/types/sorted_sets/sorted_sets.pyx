@@ -15,7 +15,7 @@ from everwrite.crdt.state cimport (
     rows_find, rows_insert, rows_insert_at,
 )
 from everwrite.keys.deltas cimport (
-    begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
+    delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, restart_of,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key, order_place
@@ -164,7 +164,7 @@ cdef int op_sorted_set_increment(Keyspace keys, Slice key, Slice member, double*
             return fault_key(Status.ERR_OVERFLOW, key)
     row = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
     # Beside an old total that no longer counts, floats would lose small amounts, too.
-    anew = begins_anew(keys, row, keys.element.rows + keys.element.row_count)
+    anew = restart_of(keys, row, keys.element.rows + keys.element.row_count)
     if row != NULL and not anew:
         total += score_of_bits(<uint64_t>row.total)
     if not isfinite(total):

@@ -14,7 +14,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.types.strings.bit_writes cimport op_fold_bits
 from everwrite.keys.deltas cimport (
-    Total, begins_anew, delta_begin, delta_end, put_element, put_removals, put_string_total,
+    Total, delta_begin, delta_end, put_element, put_removals, put_string_total, restart_of,
 )
 from everwrite.types.hashes.field_ttls cimport begin_fields, increment_field, loaded_field_deadline, put_kept_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
@@ -72,7 +72,7 @@ cdef bint _next_total(
     amount = target
     if not keys.absent:
         amount = amount - decimal_sum(base, rows, size)
-    total.anew = begins_anew(keys, row, rows + size)
+    total.anew = restart_of(keys, row, rows + size)
     if row != NULL and not total.anew:
         amount = amount + row_amount(row)
     if not fixed_in_range(amount):

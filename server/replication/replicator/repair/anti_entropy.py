@@ -93,8 +93,8 @@ class Comparisons:
         """When `tick` has something to do."""
         return min(self._at.values()) if self._at else None
 
-    def look(self, now: float, bypassed: Collection[str] = ()) -> None:
-        """Get a missing node's writes from its co-replicas: once, or repeatedly if it is `bypassed` and so alive."""
+    def look(self, now: float, detours: Collection[str] = ()) -> None:
+        """Get a missing node's writes from its co-replicas: once, or repeatedly while a detour reaches it."""
         ring = self._membership.ring
         if ring is None:
             return
@@ -104,7 +104,7 @@ class Comparisons:
             self._gone_since.clear()
             return
         for name in self._neighbours():
-            if name in there or (name in self._mourned and name not in bypassed):
+            if name in there or (name in self._mourned and name not in detours):
                 self._gone_since.pop(name, None)
             elif self._gone_since.setdefault(name, now) + self._settings.stalled_after <= now:
                 del self._gone_since[name]

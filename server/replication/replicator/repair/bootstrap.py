@@ -254,8 +254,8 @@ class Filling:
         self._tell()
         return self._region.complete and not complete
 
-    def tick(self, now: float, bypassed: Collection[str]) -> None:
-        """Do what is due. Only neighbours reach the `bypassed` nodes. Raises ReadOnlyError when the disk is full."""
+    def tick(self, now: float, detours: Collection[str]) -> None:
+        """Do what is due. `detours` are those of the link monitor. Raises ReadOnlyError when the disk is full."""
         self._wake |= self._comparisons.tick(now) | self._fills.tick(now)
         if (retry_at := self._scheduler.next_time()) is not None and retry_at <= now:
             self._wake = True
@@ -263,7 +263,7 @@ class Filling:
             return
         self._look_at = now + LOOK_INTERVAL
         self._wake = True
-        self._comparisons.look(now, bypassed)
+        self._comparisons.look(now, detours)
         if self._purge():
             self._look_at = now + PURGE_INTERVAL
         self._write_down()

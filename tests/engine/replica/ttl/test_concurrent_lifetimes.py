@@ -384,3 +384,18 @@ def test_a_lagging_feed_has_the_write_of_each_lifetime(tmp_path):
         values = [event.elements[b"field"] for event in feed.poll(0) if event.op == "set"]
         assert None not in values
         assert values[-1] == b"7"
+
+
+@pytest.mark.parametrize("path", ["$.n", "$.other"])
+def test_an_edit_of_a_concurrently_created_document_keeps_its_ttl(path):
+    first, _ = stores = sharing(2, keys=())
+    first.json(KEY).set("$", {"n": 0})
+    first.expire(KEY, 10)
+    for seconds, db in enumerate(stores, 20):
+        at(seconds, *stores)
+        db.json(KEY).set("$", {"n": 0})
+        db.expire(KEY, 100)
+    exchange(*stores)
+    first.json(KEY).set(path, 1)
+    exchange(*stores)
+    assert [db.ttl(KEY) for db in stores] == [100, 100]

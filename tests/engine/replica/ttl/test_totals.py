@@ -4,8 +4,9 @@ import pytest
 
 from everwrite.bindings import access
 from tests.engine.replica.ttl.test_concurrent_lifetimes import assert_collected_alike
-from tests.engine.replica.ttl.test_lifetime_records import KEY, STATE, at, sharing
+from tests.engine.replica.ttl.test_lifetime_records import KEY, NOW_MS, STATE, at, sharing
 from tests.engine.replica.ttl.test_sealed_runs import LONG, windows
+from tests.support import native
 from tests.support.stores import collect_garbage, exchange, hide_ended_lifetimes, send_changes
 
 # How to add an amount, and to read the sum.
@@ -101,3 +102,57 @@ def test_the_totals_of_a_limiter_stay_few_in_an_outage():
     assert sizes[1] < sizes[0] + 32  # the size of a total
     send_changes(writer, absent)
     assert absent.key_state(STATE) == writer.key_state(STATE)
+
+
+@every_counter
+def test_many_late_renewals_take_no_ended_increment_along(add, read):
+    writer, renewer = stores = sharing(2, keys=())
+    add(renewer, 100)
+    for start in range(0, 240, 20):
+        renewer.expire(KEY, 12)
+        exchange(*stores)
+        at(start + 10, *stores)
+        renewer.expire(KEY, 20)
+        at(start + 14, *stores)
+        add(writer, 1000)
+        writer.expire(KEY, 3)
+        exchange(*stores)
+        add(writer, 1)
+        at(start + 20, *stores)
+        hide_ended_lifetimes(writer)
+        collect_garbage(*stores)
+    assert [read(db) for db in stores] == [112, 112]
+
+
+def test_a_defeated_hidden_total_leaves_nothing(deliver):
+    add, _ = COUNTERS["field"]
+    writer, deleter = stores = sharing(2, keys=())
+    for db in stores:
+        db.set_policies({KEY: "delete-wins"})
+    deleter.map(KEY)[b"other"] = b""
+    windows([0, 1], add, writer, deleter, renewed=None)
+    deleter.delete(KEY)
+    deliver(writer, deleter)
+    at(LONG, *stores)
+    for _ in range(4):
+        collect_garbage(*stores)
+    assert b"\xff" + writer.origin.to_bytes(8) not in (deleter.key_state(STATE) or b"")
+
+
+def test_a_restart_beside_an_ended_lifetime_reveals_no_total_of_an_expired_field():
+    add, read = COUNTERS["field"]
+    first, second, _ = stores = sharing(3, keys=())
+    first.map(KEY)[b"old"] = b""
+    first.expire(KEY, 1)
+    at(2, *stores)
+    first.map(KEY)[b"other"] = b""
+    add(first, 1)
+    native.field_expire_at(first, KEY, b"n", NOW_MS + 10_000)
+    exchange(*stores)
+    add(second, 10)
+    at(20, *stores)
+    add(first, 100)
+    exchange(*stores)
+    add(second, 1000)
+    exchange(*stores)
+    assert [read(db) for db in stores] == [1100] * 3

@@ -14,7 +14,7 @@ from tests.support.replication import Node, messages, one_region
 def record_reviews(node: Node) -> list[float]:
     times: list[float] = []
     tick = node.replicator.filling.tick
-    node.replicator.filling.tick = lambda now, bypassed: (times.append(now), tick(now, bypassed))
+    node.replicator.filling.tick = lambda now, detours: (times.append(now), tick(now, detours))
     return times
 
 
