@@ -124,7 +124,7 @@ cdef class Page:
         cdef bint drops = _read_effects(change, &does) == DROPS_HIDDEN
         if drops and ((head.lifetime.first_ended and head_hides_writes(head)) or change.dot.timestamp <= shown_upto):
             return 0
-        if drops or _merges_lifetimes(head, change.dot, does.sets_ttl):
+        if drops or _merges_lifetimes(head, change.dot, does.sets_ttl and not (gone or does.writes)):
             self._note_preview()
             return self._emit_whole(kind)
         named = _first_kind(does.written_kinds or does.named_kinds)
@@ -441,18 +441,18 @@ cdef uint64_t _preview_limit(Page page, int kind) except? 0:
     return max(page.floor, page.previewed_upto)
 
 
-cdef bint _merges_lifetimes(const Head* head, Dot dot, bint sets_ttl) noexcept:
+cdef bint _merges_lifetimes(const Head* head, Dot dot, bint renews) noexcept:
     """Whether concurrent lifetimes have met in the key, so that a change may have hidden or revealed other writes."""
     cdef size_t i
     if head.has_register and not head.tombstone and newest_added(head).timestamp < head.dot.timestamp:
         return head_hides_writes(head)  # else a SET is all that has shown
     cdef const TtlEntry* entries = head.record.entries
-    cdef bint has_ended = head.lifetime.first_ended or (sets_ttl and head.lifetime.next_end), is_concurrent = False
+    cdef bint has_ended = head.lifetime.first_ended or (renews and head.lifetime.next_end), is_concurrent = False
     for i in range(head.record.count):
         is_concurrent |= entries[i].role == ROLE_TICK or not is_same_store(entries[i].dot.origin, entries[0].dot.origin)
         has_ended |= entries[i].role == ROLE_CLAIM and entries[i].upto + 1 < entries[i].dot.timestamp
-        if sets_ttl and entries[i].role == ROLE_TICK:   # the TTL may have renewed what a tick had hidden
-            has_ended |= entries[i].since == 0 or dot_compare(entries[i].dot, dot) == 0
+        if renews and entries[i].role == ROLE_TICK:     # its own barrier, or another origin's tick, which hid writes
+            has_ended |= entries[i].since == (dot.timestamp if entries[i].dot.origin == dot.origin else 0)
     return (is_concurrent and has_ended) or 0 < head.lifetime.late <= newest_added(head).timestamp
 
 
