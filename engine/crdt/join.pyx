@@ -191,8 +191,7 @@ cdef int join_register(
     A fold and a write that `yields` compete with their `rank` first. A fold is no conflict. It repeats only stable
     yielding writes, so one above its rank is newer than its content, unless a plain write has defeated that.
     """
-    cdef int order
-    cdef int outcome
+    cdef int order, outcome
     cdef uint64_t held = mine.rank or mine.dot.timestamp, given = rank or dot.timestamp
     if not rank:
         mine.overwritten = max(mine.overwritten, dot.timestamp)
@@ -299,10 +298,8 @@ cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
 
 cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     """All of a head but the element counts and the replacement, which are joined with the elements."""
-    cdef int outcome = Outcome.UNCHANGED
+    cdef int i, status, outcome = Outcome.UNCHANGED
     cdef Collection* held
-    cdef int status
-    cdef int i
     if (mine.has_record or theirs.has_record) and (status := join_lifetime(mine, theirs)) < 0:
         return status
     mine.overwritten = max(mine.overwritten, theirs.overwritten)
@@ -336,8 +333,7 @@ cdef int join_element(
 
     `context` is the causal context of the key on this side, before this join.
     """
-    cdef int outcome = Outcome.UNCHANGED
-    cdef int status
+    cdef int status, outcome = Outcome.UNCHANGED
     cdef size_t i, kept = 0
     cdef bint removed_some = False
     for i in range(mine.size):
@@ -346,11 +342,9 @@ cdef int join_element(
             kept += 1
         else:
             removed_some = True
-    if removed_some or seen.dot_count:
-        outcome = Outcome.CHANGED if removed_some else Outcome.UNCHANGED
-        if kept and theirs.size == 0:
-            # A removal met a write that it hadn't seen: the write stays.
-            outcome |= Outcome.CONFLICT
+    outcome = Outcome.CHANGED if removed_some else Outcome.UNCHANGED
+    if (removed_some or seen.dot_count) and kept and theirs.size == 0:
+        outcome |= Outcome.CONFLICT     # a removal has met a write that it had not seen, which stays
     mine.size = kept
     for i in range(theirs.size):
         if not has_dot(mine, theirs.dots[i].dot) and not _covers(context, context_size, theirs.dots[i].dot):

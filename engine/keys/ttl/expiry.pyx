@@ -8,8 +8,8 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_get
 from everwrite.crdt.ttl.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.state cimport (
-    ROLE_TICK, SPACE_EXPIRY, Head, Kind, TtlEntry, head_deadline, head_hidden_deadline, head_kind, head_ttl_dot,
-    put_expiry_key,
+    ROLE_SUMMARY, ROLE_TICK, SPACE_EXPIRY, Head, Kind, Row, TtlEntry, head_deadline, head_hidden_deadline, head_kind,
+    head_ttl_dot, put_expiry_key,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.types.hashes.field_ttls cimport put_field_end
@@ -168,6 +168,7 @@ cdef int _end_lifetimes(Keyspace keys, const ReapBound* bound, bint defer_foreig
     """Hide a lifetime of the loaded key that has ended, or remove hidden writes. Returns the work done."""
     cdef int64_t work = _removal_work(keys), upto_ms = keys.clock.now_ms()
     cdef const TtlEntry* entry
+    cdef Row row
     cdef size_t i
     cdef int status = hide_ended_lifetimes(keys)
     if status or (defer_foreign and _is_deferred(
@@ -182,6 +183,10 @@ cdef int _end_lifetimes(Keyspace keys, const ReapBound* bound, bint defer_foreig
         entry = &keys.head.record.entries[i]
         if entry.role < ROLE_TICK and not vector_covers(bound.seen, entry.dot.origin, entry.dot.timestamp):
             upto_ms = min(upto_ms, entry.until - 1)
+            # So may one that lacks the TTL which this one has replaced. That is older than `since`.
+            for row in keys.head.rows[: keys.head.size if entry.since and entry.role != ROLE_SUMMARY else 0]:
+                if vector_get(bound.seen, row.origin) < min(row.context, entry.since):
+                    upto_ms = min(upto_ms, <int64_t>(entry.since >> 16) - 1)
     status = drop_hidden_writes(keys, upto_ms)
     return <int>work if status > 0 else status
 

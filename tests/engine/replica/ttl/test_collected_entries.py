@@ -427,3 +427,37 @@ def test_a_store_that_keeps_joining_lifetimes_keeps_one_barrier():
         renewer.expire(KEY, 100)
         sizes.append(len(renewer.key_state(STATE)))
     assert sizes[-1] < sizes[5] + 16
+
+
+def test_hidden_writes_wait_for_a_member_that_lacks_their_replaced_ttl(deliver):
+    deaf, other = stores = sharing(2, keys=())
+    deaf.set(KEY).add(b"early")
+    exchange(*stores)
+    other.expire(KEY, 10)
+    at(20, *stores)
+    deaf.set(KEY).add(b"late")
+    deaf.report()
+    send_changes(deaf, other)
+    other.expire(KEY, 100)
+    other.collect([db.store_id for db in stores])
+    deaf.expire(KEY, 100)
+    deliver(other, deaf)
+    exchange(*stores)
+    assert [set(db.set(KEY)) for db in stores] == [{b"early", b"late"}] * 2
+
+
+def test_hidden_writes_are_removed_although_the_key_is_renewed_all_the_time():
+    deaf, other = stores = sharing(2, keys=())
+    deaf.set(KEY).add(b"early")
+    exchange(*stores)
+    other.expire(KEY, 10)
+    at(20, *stores)
+    deaf.set(KEY).add(b"late")
+    for seconds in range(21, 26):
+        at(seconds, *stores)
+        for db in stores:
+            db.report()
+        exchange(*stores)
+        other.expire(KEY, 100)
+        other.collect([db.store_id for db in stores])
+    assert b"early" not in other.key_state(STATE)
