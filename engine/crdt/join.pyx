@@ -335,13 +335,11 @@ cdef int join_element(
     """
     cdef int status, outcome = Outcome.UNCHANGED
     cdef size_t i, kept = 0
-    cdef bint removed_some = False
     for i in range(mine.size):
         if has_dot(theirs, mine.dots[i].dot) or not seen_covers(seen, mine.dots[i].dot):
             mine.dots[kept] = mine.dots[i]
             kept += 1
-        else:
-            removed_some = True
+    cdef bint removed_some = kept < mine.size
     outcome = Outcome.CHANGED if removed_some else Outcome.UNCHANGED
     if (removed_some or seen.dot_count) and kept and theirs.size == 0:
         outcome |= Outcome.CONFLICT     # a removal has met a write that it had not seen, which stays

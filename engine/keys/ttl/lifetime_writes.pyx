@@ -186,7 +186,7 @@ cdef bint _is_settled(Keyspace keys) noexcept nogil:
     for i in range(head.record.count + DERIVED_ENTRIES):
         if head.record.entries[i].role >= ROLE_RUN and not is_stable_dot(keys, head.record.entries[i].life):
             return False
-    return not (head.lifetime.has_ended_run or head_hides_writes(head) or has_unstable_barrier(keys))
+    return not (head.lifetime.has_ended_run or head_hides_writes(head) or has_unstable_barrier(keys, False))
 
 
 cdef bint _has_unstable_updates(Keyspace keys, uint64_t late) noexcept nogil:
@@ -309,8 +309,8 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
         _renew(keys, edit, role, head.dot, until)
     if claims and deadline and has_other_writers(keys, keys.loaded_key()):
         _claim(keys, edit, life, edit.dot.timestamp, deadline)
-    if not ends_together:
-        add_barrier(keys, edit)
+    if not ends_together and has_other_writers(keys, keys.loaded_key()):
+        add_barrier(keys, edit, False)
 
 
 cdef void _end_runs(Keyspace keys, RecordEdit* edit, bint keeps_ended) noexcept nogil:
@@ -545,7 +545,7 @@ cdef int drop_hidden_writes(Keyspace keys, int64_t upto_ms) noexcept nogil:
         edit.forgets_upto, edit.summarizes_all = upto_ms, not (has_live_run or _has_set_value(head))
         adopt_runs(keys, &edit)
         if has_other_writers(keys, keys.loaded_key()) and (keys.delta.size > empty or keys.theirs.record.count):
-            add_barrier(keys, &edit)
+            add_barrier(keys, &edit, True)
         drop_unused_entries(keys, &edit)
     status = end_edit(keys, &edit, keys.delta.size > empty)
     return status if status or keys.delta.size == empty else delta_end(keys) or 1

@@ -35,8 +35,8 @@ cdef int begin_edit(Keyspace keys, RecordEdit* edit, Dot dot) noexcept nogil
 cdef TtlEntry* add_entry(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t until) noexcept nogil
 cdef void replace_all(Keyspace keys, int roles) noexcept nogil
 # A *barrier* is a tick that marks a removal of hidden writes, or a TTL that has joined lifetimes with different ends.
-# Until all members have it, changes name each entry and lifetime that they mean, and no lifetimes are united.
-cdef void add_barrier(Keyspace keys, RecordEdit* edit) noexcept nogil
-cdef bint has_unstable_barrier(Keyspace keys) noexcept nogil
+# No lifetimes are united until all members have it. Until they have a removal, changes name each entry that they mean.
+cdef void add_barrier(Keyspace keys, RecordEdit* edit, bint is_removal) noexcept nogil
+cdef bint has_unstable_barrier(Keyspace keys, bint of_removal) noexcept nogil
 cdef void drop_unused_entries(Keyspace keys, RecordEdit* edit) noexcept nogil
 cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept nogil

@@ -52,19 +52,21 @@ cdef void replace_all(Keyspace keys, int roles) noexcept nogil:
         keys.head.record.entries[i].is_replaced |= roles >> keys.head.record.entries[i].role & 1
 
 
-cdef void add_barrier(Keyspace keys, RecordEdit* edit) noexcept nogil:
-    add_entry(keys, edit, ROLE_TICK, edit.dot, 0).since = edit.dot.timestamp
+cdef void add_barrier(Keyspace keys, RecordEdit* edit, bint is_removal) noexcept nogil:
+    cdef Dot life = Dot(edit.dot.origin if is_removal else 0, edit.dot.timestamp)
+    add_entry(keys, edit, ROLE_TICK, life, 0).since = edit.dot.timestamp
     edit.has_barrier = True
 
 
-cdef inline bint _is_barrier(const TtlEntry* entry) noexcept nogil:
-    return entry.role == ROLE_TICK and entry.since != 0
+cdef inline bint _is_unstable_barrier(Keyspace keys, const TtlEntry* entry) noexcept nogil:
+    return entry.role == ROLE_TICK and entry.since != 0 and not is_stable_dot(keys, entry.dot)
 
 
-cdef bint has_unstable_barrier(Keyspace keys) noexcept nogil:
+cdef bint has_unstable_barrier(Keyspace keys, bint of_removal) noexcept nogil:
+    cdef const TtlEntry* entries = keys.head.record.entries
     cdef size_t i
     for i in range(keys.head.record.count):
-        if _is_barrier(&keys.head.record.entries[i]) and not is_stable_dot(keys, keys.head.record.entries[i].dot):
+        if _is_unstable_barrier(keys, &entries[i]) and (entries[i].life.origin or not of_removal):
             return True
     return False
 
@@ -184,7 +186,7 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
     cdef Head* head = &keys.head
     cdef LifetimeRecord held = head.record
     cdef int own = 0, kept = 0, action, actions = edit.actions
-    cdef bint names_all = has_unstable_barrier(keys) and not actions & DROPS_HIDDEN
+    cdef bint names_all = has_unstable_barrier(keys, True) and not actions & DROPS_HIDDEN
     cdef uint64_t stable = 0 if actions & MAY_COALESCE or names_all else edit.stable
     cdef bint replaces = False
     cdef TtlEntry* entry
@@ -193,8 +195,8 @@ cdef int end_edit(Keyspace keys, RecordEdit* edit, bint even_if_empty) noexcept 
     for i in range(held.count):
         entry = &held.entries[i]
         entry.is_replaced &= edit.names_others or entry.dot.origin == edit.dot.origin or is_stable_dot(keys, entry.dot)
-        if names_all and _is_barrier(entry):
-            entry.is_replaced = edit.has_barrier and entry.dot.origin == edit.dot.origin
+        if _is_unstable_barrier(keys, entry) and not actions & DROPS_HIDDEN:
+            entry.is_replaced = edit.has_barrier and entry.dot.origin == edit.dot.origin and entry.life.origin == 0
         replaces |= entry.is_replaced
         if not entry.is_replaced:
             stable = min(stable, entry.dot.timestamp - 1)

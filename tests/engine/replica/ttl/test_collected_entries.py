@@ -413,6 +413,23 @@ def test_collected_writes_do_not_return_with_a_later_lifetime(deliver, renews_bo
     assert [set(db.set(KEY)) for db in stores] == [{b"second", b"third"}] * 2
 
 
+def test_a_persist_reaches_a_lifetime_whose_run_its_store_has_collected():
+    compacted, other = stores = sharing(2, keys=())
+    compacted.set(KEY).add(b"first")
+    other.set(KEY).add(b"second")
+    other.expire(KEY, 10)
+    other.persist(KEY)
+    compact_only(compacted, *stores)
+    other.set(KEY).add(b"third")
+    other.expire(KEY, 10)
+    exchange(*stores)
+    compacted.persist(KEY)
+    exchange(*stores)
+    at(20, *stores)
+    hide_ended_lifetimes(other)
+    assert [len(db.set(KEY)) for db in stores] == [3, 3]
+
+
 def test_a_store_that_keeps_joining_lifetimes_keeps_one_barrier():
     creator, renewer, _ = stores = sharing(3, keys=())
     sizes = []
