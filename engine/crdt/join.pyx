@@ -199,12 +199,9 @@ cdef int join_register(
         given = dot.timestamp
     elif mine.yields and not yields and mine.rank >= mine.overwritten:
         held = mine.dot.timestamp
-    if not mine.has_register:
-        order = -1
-    else:
-        order = dot_compare(mine.dot, dot)
-        if order and held != given:
-            order = 1 if held > given else -1
+    order = dot_compare(mine.dot, dot) if mine.has_register else -1
+    if mine.has_register and order and held != given:
+        order = 1 if held > given else -1
     if order == 0:
         if tombstone and not mine.tombstone:
             _end_register(mine)
@@ -215,12 +212,10 @@ cdef int join_register(
         if order > 0:
             outcome |= Outcome.CONFLICT
             if not mine.has_lost or dot_compare(dot, mine.lost) > 0:
-                mine.has_lost = True
-                mine.lost = dot
+                mine.has_lost, mine.lost = True, dot
         elif not (mine.dot.origin == over.origin and mine.dot.timestamp <= over.timestamp):
             outcome |= Outcome.CONFLICT
-            mine.has_lost = True
-            mine.lost = mine.dot
+            mine.has_lost, mine.lost = True, mine.dot
     if order < 0:
         mine.has_register = True
         mine.dot, mine.rank, mine.yields = dot, rank, yields
@@ -238,9 +233,7 @@ cdef int join_expiry(Head* mine, Dot dot, long long deadline, int condition=0) n
     cdef int order = dot_compare(mine.expiry_dot, dot) if mine.has_expiry else -1
     if order > 0 or (order == 0 and (deadline or mine.deadline == 0)):
         return Outcome.UNCHANGED
-    mine.has_expiry = True
-    mine.expiry_dot = dot
-    mine.deadline = deadline
+    mine.has_expiry, mine.expiry_dot, mine.deadline = True, dot, deadline
     return Outcome.CHANGED
 
 

@@ -27,7 +27,6 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.entries cimport DROPS_HIDDEN
-from everwrite.crdt.ttl.lifetimes cimport newest_added
 from everwrite.crdt.ttl.lifetimes cimport is_same_store, newest_added
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
@@ -451,7 +450,7 @@ cdef bint _merges_lifetimes(const Head* head, Dot dot, bint renews) noexcept:
     for i in range(head.record.count):
         is_concurrent |= entries[i].role == ROLE_TICK or not is_same_store(entries[i].dot.origin, entries[0].dot.origin)
         has_ended |= entries[i].role == ROLE_CLAIM and entries[i].upto + 1 < entries[i].dot.timestamp
-        if renews and entries[i].role == ROLE_TICK:     # its own barrier, or another origin's tick, which hid writes
+        if renews and entries[i].role == ROLE_TICK:     # the change's barrier and another origin's tick both count
             has_ended |= entries[i].since == (dot.timestamp if entries[i].dot.origin == dot.origin else 0)
     return (is_concurrent and has_ended) or 0 < head.lifetime.late <= newest_added(head).timestamp
 

@@ -37,7 +37,7 @@ cdef enum Restart:
 cdef struct Total:
     int64_t whole
     uint64_t fraction
-    int anew
+    int anew    # a `Restart`
 
 # The `Restart` of this store's total, which is `row`, by its next increment. A change that restarts it has a floor of
 # `zero` just below its own timestamp, so it does not matter who still has the old total.

@@ -207,8 +207,9 @@ class Replica:
 
     def _claim(self, view: View, update: Update, last: Time, deadline: float, general: Time | None = None) -> None:
         claims = [each for each in view.runs if each.is_claim and each not in update.replaces]
-        claims = [each for each in claims if (view.deadline_of(each), 0) <= _after(each.last)]
-        since = max((_after(each.last) for each in claims), default=START)
+        ended = [each for each in claims if (view.deadline_of(each), 0) <= _after(each.last)]
+        # An earlier claim keeps its writes from that of a birth.
+        since = max((_after(each.last) for each in (claims if deadline <= view.now_ms else ended)), default=START)
         if since <= last:
             claim = Run(self.region, general or self._life(view), since, last, deadline, is_claim=True)
             update.adds.append(replace(claim, is_general=bool(general) or view.rest.is_general))
@@ -248,6 +249,13 @@ class Replica:
         return bool(view.shown) and has_ttl and self._give_ttl(view, update, inf)
 
     def _end_runs(self, view, update, *, keeps_ended):
+        for run in (*view.runs, view.rest) if keeps_ended else ():
+            ttls = view.ttls_of(run.life)
+            cut = min([_late_from(ttls), *(each.since for each in ttls if each.until > view.now_ms)])
+            end = view.deadline if run is view.rest else view.deadline_of(run)
+            if run.since < cut and (hidden_from := view.deadline_of(run, run.since)) <= view.now_ms < end:
+                claim = Run(self.region, run.life, run.since, (cut[0], cut[1] - 1), hidden_from, is_claim=True)
+                update.adds.append(replace(claim, is_general=run.is_general))
         for run in view.runs:
             if view.deadline_of(run) > view.now_ms or not (keeps_ended or run.is_claim):
                 update.replaces.add(run)

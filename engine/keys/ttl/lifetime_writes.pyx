@@ -216,7 +216,7 @@ cdef void _claim(Keyspace keys, RecordEdit* edit, Dot life, uint64_t end, int64_
         if claim.role != ROLE_CLAIM or claim.slot >= RESTORED_SLOT or claim.is_replaced or claim.upto < kept_upto:
             continue
         if deadline <= edit.now_ms:
-            # Repeat the others, or a renewal of `life` alone would reach their writes.
+            # Rewrite the earlier claims, or a renewal of `life` alone would reach their writes.
             if copy == NULL or dot_compare(copy.life, claim.life) or not copy.since <= claim.since <= copy.upto + 1:
                 copy = add_entry(keys, edit, ROLE_CLAIM, claim.life, claim.deadline)
                 copy.since = claim.since
@@ -256,7 +256,7 @@ cdef void _renew(Keyspace keys, RecordEdit* edit, int role, Dot life, int64_t un
 
 
 cdef bint _ends_together(const Head* head, const RecordEdit* edit) noexcept nogil:
-    """False if the key has several live lifetimes, and they are neither all permanent nor under one command's TTL."""
+    """Whether the live lifetimes are one, all permanent, or all under one command's TTL."""
     cdef const TtlEntry* run
     cdef bint has_several = False, has_all = True, is_given
     cdef size_t i, j
@@ -315,11 +315,17 @@ cdef void _plan_ttl(Keyspace keys, RecordEdit* edit, int64_t deadline, int role)
 
 cdef void _end_runs(Keyspace keys, RecordEdit* edit, bint keeps_ended) noexcept nogil:
     """The key is empty or has expired. An ended claim also stays for the writes that have yet to arrive."""
+    cdef int64_t first_ended = keys.head.lifetime.first_ended if keeps_ended else 0
     cdef TtlEntry* run
+    cdef TtlEntry* claim
     cdef size_t i
-    for i in range(keys.head.record.count):
+    for i in range(keys.head.record.count + DERIVED_ENTRIES):
         run = &keys.head.record.entries[i]
-        if run.role >= ROLE_RUN:
+        # The hidden start of a live run must not join the next lifetime.
+        if first_ended and run.role >= ROLE_RUN and run.deadline > edit.now_ms and run.cut > run.since:
+            claim = add_entry(keys, edit, ROLE_CLAIM, run.life, first_ended)
+            claim.since, claim.upto = run.since, min(run.cut - 1, edit.dot.timestamp)
+        if run.role >= ROLE_RUN and i < keys.head.record.count:
             run.is_replaced = run.deadline > edit.now_ms or run.role == ROLE_OPEN_RUN or not (
                 keeps_ended or (run.role == ROLE_CLAIM and not is_stable_dot(keys, run.dot))
             )

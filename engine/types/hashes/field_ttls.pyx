@@ -3,7 +3,7 @@
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset
 
-from everwrite.crdt.change cimport ELEMENT_WRITE, put_element_reset
+from everwrite.crdt.change cimport ELEMENT_WRITE, put_element_reset, put_total_reset
 from everwrite.crdt.clock cimport vector_get
 from everwrite.crdt.ttl.field_ends cimport (
     FIELD_CREATED, FIELD_CUT_ORIGIN, FIELD_RUN_FRACTION, field_birth, field_run_deadline, field_run_origin,
@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport (
     rows_find, rows_insert, show_element,
 )
 from everwrite.keys.deltas cimport (
-    FULL_RESTART, Total, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
+    Total, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport may_share_lifetimes, shares_lifetimes
@@ -79,7 +79,12 @@ cdef int _put_mark(Keyspace keys, Slice field, uint64_t origin, uint64_t floor, 
     return put_element_reset(&keys.delta, KIND_MAP, field, &marked)
 
 
-cdef inline int _put_run(Keyspace keys, Slice field, int64_t deadline_ms) noexcept nogil:
+cdef int _put_run(Keyspace keys, Slice field, int64_t deadline_ms) noexcept nogil:
+    cdef Row row
+    for row in keys.element.rows[: keys.element.row_count]:     # the run would reveal those that the cut hides
+        if row.is_hidden and row.origin >> 16 == keys.own_origin >> 16:
+            if put_total_reset(&keys.delta, KIND_MAP, field, row):
+                return Status.ERR_MEMORY
     return _put_mark(keys, field, field_run_origin(keys.own_origin), keys.clock.last, deadline_ms or INT64_MAX)
 
 
@@ -97,11 +102,7 @@ cdef int _put_counting_run(Keyspace keys, Slice field, bint anew) noexcept nogil
 
 cdef int increment_field(Keyspace keys, Slice field, Total total) noexcept nogil:
     cdef bint creates = keys.absent or not element_live(&keys.element)
-    cdef const Row* own = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
-    cdef int anew = total.anew
-    # The new run would reveal a spared total that the field's cut hides.
-    if (own != NULL and own.is_hidden) or (not anew and creates and shares_lifetimes(keys, keys.loaded_key())):
-        anew = FULL_RESTART
+    cdef int anew = max(total.anew, <int>(creates and shares_lifetimes(keys, keys.loaded_key())))
     cdef int64_t zero = FIELD_CREATED if creates and anew and may_share_lifetimes(keys, keys.loaded_key()) else 0
     return (
         delta_begin_total(keys, anew) or put_removals(keys, KIND_MAP)

@@ -478,3 +478,19 @@ def test_hidden_writes_are_removed_although_the_key_is_renewed_all_the_time():
         other.expire(KEY, 100)
         other.collect([db.store_id for db in stores])
     assert b"early" not in other.key_state(STATE)
+
+
+@pytest.mark.parametrize("is_collected", [False, True])
+def test_ended_writes_stay_hidden_when_the_late_ones_of_their_run_are_removed(deliver, is_collected):
+    other, deaf = stores = sharing(2, keys=())
+    deaf.set(KEY).add(b"ended")
+    deaf.expire(KEY, 200)
+    compact_only(deaf, *stores) if is_collected else exchange(*stores)
+    other.expire(KEY, 10)
+    at(20, *stores)
+    deaf.set(KEY).add(b"late")
+    exchange(*stores)
+    deaf.set(KEY).remove(b"late")
+    deaf.set(KEY).add(b"new")
+    deliver(deaf, other)
+    assert [(set(db.set(KEY)), db.ttl(KEY)) for db in stores] == [({b"new"}, None)] * 2

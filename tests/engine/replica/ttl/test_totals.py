@@ -156,3 +156,24 @@ def test_a_restart_beside_an_ended_lifetime_reveals_no_total_of_an_expired_field
     add(second, 1000)
     exchange(*stores)
     assert [read(db) for db in stores] == [1100] * 3
+
+
+def test_a_field_ttl_reveals_no_earlier_total_of_an_expired_field():
+    add, read = COUNTERS["field"]
+    first, second, third = stores = sharing(3, keys=())
+    add(second, 1)
+    second.map(KEY)[b"other"] = b""
+    second.expire(KEY, 100)
+    exchange(first, second)
+    native.field_expire_at(first, KEY, b"n", NOW_MS + 10_000)
+    third.map(KEY)[b"longer"] = b""
+    third.expire(KEY, 200)
+    add(second, 10)
+    send_changes(third, second)
+    at(15, *stores)
+    add(second, 100)
+    add(first, 1000)
+    exchange(*stores)
+    native.field_expire_at(second, KEY, b"n", NOW_MS + 50_000)
+    exchange(*stores)
+    assert [read(db) for db in stores] == [1100] * 3
