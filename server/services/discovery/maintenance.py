@@ -81,6 +81,7 @@ class Maintenance:
         """Tell the clients of a node that stops to move, and wait until they have left. An idle one may never leave."""
         if not (successors := self._locator.successors()):
             return
+        self._end_handover()  # FAILED_OVER must have the id of its FAILING_OVER, and reach a client before it moves
         self._last_id += 1
         untold, moving = [*filter(self._has_opted_in, self._listeners())], list["Client"]()
         while True:

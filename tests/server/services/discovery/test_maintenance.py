@@ -118,6 +118,17 @@ async def test_timeouts_are_restored_also_without_a_successor(autojump_clock):
     assert node.kinds_after(LEADERLESS) == ["FAILING_OVER", "FAILED_OVER"]
 
 
+@pytest.mark.trio
+async def test_a_handover_ends_under_its_own_id_before_the_move():
+    node = Scene()
+    node.maintenance.announce_stop()
+    node.kinds_after(RESIGNING, LEADERLESS)
+    await node.maintenance.move_clients()
+    assert node.kinds_after(FOLLOWING) == ["FAILING_OVER", "FAILED_OVER", "MOVING"]
+    begin, end, _ = (push.split(b"\r\n")[3] for push in node.pushes)
+    assert begin == end
+
+
 @pytest.mark.slow
 def test_the_command(tmp_path):
     with running(tmp_path) as server, server.connect() as peer:
