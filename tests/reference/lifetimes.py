@@ -208,8 +208,12 @@ class Replica:
     def _claim(self, view: View, update: Update, last: Time, deadline: float, general: Time | None = None) -> None:
         claims = [each for each in view.runs if each.is_claim and each not in update.replaces]
         ended = [each for each in claims if (view.deadline_of(each), 0) <= _after(each.last)]
-        # An earlier claim keeps its writes from that of a birth.
-        since = max((_after(each.last) for each in (claims if deadline <= view.now_ms else ended)), default=START)
+        since = max((_after(each.last) for each in ended), default=START)
+        # A birth writes the other claims again, so that they keep their writes.
+        for claim in [each for each in claims if each.last >= since and deadline <= view.now_ms]:
+            update.adds.append(replace(claim, region=self.region, saw=view.deadline_of(claim)))
+            update.replaces.add(claim)
+            since = max(since, _after(claim.last))
         if since <= last:
             claim = Run(self.region, general or self._life(view), since, last, deadline, is_claim=True)
             update.adds.append(replace(claim, is_general=bool(general) or view.rest.is_general))
